@@ -3,6 +3,9 @@
 //! A key is entered before it is read, so that no change is missed meanwhile. A reader is told once that its copy is old; when it reads
 //! the key again it is told again, as in Redis. What changes through this node its own clients say, all else the
 //! [control plane](crate::control) hears.
+//!
+//! Who listens to prefixes (`BCAST`) is told whenever a replica has stored a change. To tell of the first alone would not do: a read may
+//! still be answered by the others then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,7 +23,7 @@ pub const UNKNOWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 pub struct Reader(pub u128);
 
 /// Who is to forget what.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outdated {
     pub reader: Reader,
     /// The name of the key; `None`: all that it keeps.
@@ -42,6 +45,8 @@ pub struct Copies {
     /// By [`KeyRef::hash64`].
     copies: BTreeMap<(u64, Reader), Copy>,
     expiring: BTreeSet<(UnixMillis, u64, Reader)>,
+    /// Who is told of every key that begins with one of these, read or not.
+    prefixes: BTreeMap<Reader, Vec<Vec<u8>>>,
     /// Whether changes are heard of in time. While they are not nothing may be kept.
     is_informed: bool,
 }
@@ -70,6 +75,20 @@ impl Copies {
         let hashes = self.copies.keys().map(|(hash, _)| hash);
         let repeated = hashes.clone().zip(hashes.skip(1)).filter(|(one, next)| one == next).count();
         (self.copies.len() - repeated, self.copies.len())
+    }
+
+    /// To how many different prefixes readers listen.
+    pub fn count_prefixes(&self) -> usize {
+        self.prefixes.values().flatten().collect::<BTreeSet<_>>().len()
+    }
+
+    /// From now on `reader` is told of every key that begins with one of `prefixes`, in the place of those that it had.
+    pub fn listen(&mut self, reader: Reader, prefixes: Vec<Vec<u8>>) {
+        if prefixes.is_empty() {
+            self.prefixes.remove(&reader);
+        } else {
+            self.prefixes.insert(reader, prefixes);
+        }
     }
 
     /// Whether what is read now may be kept.
@@ -113,7 +132,14 @@ impl Copies {
     pub fn hear(&mut self, heard: &Heard, now: UnixMillis) -> Vec<Outdated> {
         self.is_informed = heard.is_informed;
         let Some(changes) = &heard.changes else { return self.outdate_all() };
-        let mut outdated: Vec<Outdated> = changes.iter().flat_map(|change| self.changed(*change)).collect();
+        let mut outdated = Vec::new();
+        for Change { db, key, version } in changes {
+            outdated.extend(self.changed(KeyRef::new(*db, key), *version));
+        }
+        if !self.is_informed {
+            // Nobody knows what these have read meanwhile.
+            outdated.extend(self.prefixes.keys().map(|&reader| Outdated { reader, key: None }));
+        }
         while let Some(&(at, key_hash, reader)) = self.expiring.first()
             && at <= now
         {
@@ -122,8 +148,9 @@ impl Copies {
         outdated
     }
 
-    /// A key has changed.
-    pub fn changed(&mut self, Change { hash, version }: Change) -> Vec<Outdated> {
+    /// `key` has a row of `version` now.
+    pub fn changed(&mut self, key: KeyRef<'_>, version: Version) -> Vec<Outdated> {
+        let hash = key.hash64();
         let ids = (hash, Reader(u128::MIN))..=(hash, Reader(u128::MAX));
         let mut old = Vec::new();
         for (&id, copy) in self.copies.range_mut(ids) {
@@ -134,12 +161,19 @@ impl Copies {
                 old.push(id);
             }
         }
-        old.into_iter().filter_map(|id| self.hold(id, None)).collect()
+        let mut outdated: Vec<Outdated> = old.into_iter().filter_map(|id| self.hold(id, None)).collect();
+        for (&reader, prefixes) in &self.prefixes {
+            if prefixes.iter().any(|prefix| key.key.starts_with(prefix)) {
+                outdated.push(Outdated { reader, key: Some(key.key.to_vec()) });
+            }
+        }
+        outdated
     }
 
     /// Any key may have changed.
     pub fn outdate_all(&mut self) -> Vec<Outdated> {
-        let readers: BTreeSet<Reader> = self.copies.keys().map(|(_, reader)| *reader).collect();
+        let readers = self.copies.keys().map(|(_, reader)| reader).chain(self.prefixes.keys());
+        let readers: BTreeSet<Reader> = readers.copied().collect();
         self.expiring.clear();
         self.copies.retain(|_, copy| {
             (copy.changed, copy.held) = (UNKNOWN, None);
@@ -182,10 +216,6 @@ mod tests {
         Record::of_register(version(clock), None, Some(b"value"))
     }
 
-    fn change(clock: u64) -> Change {
-        Change { hash: KEY.hash64(), version: version(clock) }
-    }
-
     fn informed() -> Copies {
         let mut copies = Copies::default();
         assert_eq!(copies.hear(&Heard { changes: None, is_informed: true }, NOW), []);
@@ -208,23 +238,24 @@ mod tests {
         let copies = &mut informed();
         assert!(read(copies, 1, 5, |_| ()) && read(copies, 2, 6, |_| ()));
         assert_eq!(copies.count(), (1, 2));
-        assert_eq!(copies.changed(change(5)), []);
-        assert_eq!(copies.changed(change(6)), [outdated(1)]);
-        assert_eq!(copies.changed(change(7)), [outdated(2)]);
-        assert_eq!((copies.changed(change(8)), copies.count()), (vec![], (0, 0)));
+        assert_eq!(copies.changed(KEY, version(5)), []);
+        assert_eq!(copies.changed(KEY, version(6)), [outdated(1)]);
+        assert_eq!(copies.changed(KEY, version(7)), [outdated(2)]);
+        assert_eq!((copies.changed(KEY, version(8)), copies.count()), (vec![], (0, 0)));
     }
 
     #[test]
     fn what_changes_while_it_is_read_is_not_kept() {
         let copies = &mut informed();
-        let has_changed = |clock| move |copies: &mut Copies| assert_eq!(copies.changed(change(clock)), []);
+        let has_changed =
+            |clock| move |copies: &mut Copies| assert_eq!(copies.changed(KEY, version(clock)), []);
         assert!(!read(copies, 1, 5, has_changed(6)));
         assert!(read(copies, 1, 6, has_changed(6)), "it is what was read");
         assert!(!read(copies, 2, 6, |copies| assert_eq!(copies.outdate_all().len(), 2)));
         assert_eq!(copies.count(), (0, 0));
         // One read begins before the change, and ends after another has begun.
         copies.begin(KEY, Reader(1), 100);
-        assert_eq!(copies.changed(change(7)), []);
+        assert_eq!(copies.changed(KEY, version(7)), []);
         assert!(read(copies, 1, 7, |_| ()));
         assert!(!copies.read(KEY.hash64(), Reader(1), Some(&record(6)), NOW));
     }
@@ -253,6 +284,20 @@ mod tests {
         assert_eq!(copies.hear(&nothing, UnixMillis(1_999)), []);
         assert_eq!(copies.hear(&nothing, UnixMillis(2_000)), [outdated(1)]);
         assert!(copies.copies.is_empty() && copies.expiring.is_empty());
+    }
+
+    #[test]
+    fn who_listens_to_a_prefix_is_told_of_what_it_has_not_read() {
+        let copies = &mut informed();
+        copies.listen(Reader(1), vec![b"a".to_vec(), b"k".to_vec()]);
+        copies.listen(Reader(2), vec![b"kk".to_vec()]);
+        for _replica in 0..3 {
+            assert_eq!(copies.changed(KEY, version(5)), [outdated(1)]);
+        }
+        copies.listen(Reader(1), Vec::new());
+        assert_eq!(copies.changed(KEY, version(6)), []);
+        let in_doubt = Heard { changes: Some(vec![]), is_informed: false };
+        assert_eq!(copies.hear(&in_doubt, NOW), [Outdated { reader: Reader(2), key: None }]);
     }
 
     #[test]

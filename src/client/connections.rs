@@ -27,7 +27,7 @@ use crate::client::metrics::WorkerMetrics;
 use crate::client::notifications;
 use crate::client::places::Places;
 use crate::client::registry::Accepted;
-use crate::client::scripts::{Interpreters, Libraries};
+use crate::client::scripts::{Interpreters, Libraries, is_of_clients};
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
 use crate::client::shared::Shared;
@@ -188,8 +188,9 @@ impl Connections {
     /// Takes a closed connection off the list. Nobody hears of what is still under way for it.
     pub fn remove(&self, worker: &Rc<Worker>, connection: &Connection) {
         let session = connection.session.borrow();
+        let reader = tracking::reader_of(worker.index, connection.index, session.settings.id);
+        self.shared.copies.lock().listen(reader, Vec::new());
         if session.settings.is_subscriber() {
-            let reader = tracking::reader_of(worker.index, connection.index, session.settings.id);
             worker.step(|turn| channels::leave(turn, &self.shared, reader));
         }
         self.shared.clients.remove(session.settings.id);
@@ -264,11 +265,9 @@ impl Clients for Connections {
     }
 
     fn hear(&self, worker: &Rc<Worker>, heard: &Heard) {
-        let outdated = self.shared.copies.lock().hear(heard, worker.now().wall);
-        if !outdated.is_empty() {
-            let worker = Rc::clone(worker);
-            spawn_local(async move { tracking::tell(&worker, outdated, None).await });
-        }
+        let mut heard = heard.clone();
+        heard.changes.iter_mut().for_each(|all| all.retain(|change| is_of_clients(change.db)));
+        tracking::tell(worker, &self.shared, None, |copies| copies.hear(&heard, worker.now().wall));
     }
 
     fn outdate(
@@ -287,7 +286,7 @@ impl Clients for Connections {
                 Some(tracking) if tracking.no_loop && by_itself => {}
                 Some(Tracking { redirect: Some(to), .. }) => redirected.push((to.reader, keys.to_vec())),
                 Some(_) => {
-                    session.interject(&tracking::invalidation(keys));
+                    session.tell_outdated(keys);
                     self.mark_dirty(&connection);
                 }
             }

@@ -1,50 +1,37 @@
 //! Commands that are to be done as one, and where they run: on the node that leads the changes of their first key. So those that change the
 //! same keys queue up in one place.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use gyre_cluster::coordinator::{LinkId, Shell as _};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::Level;
 use gyre_cluster::message::{Levels, Message, RequestId};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::tracking::UNKNOWN;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
-use gyre_storage::{Hlc, KeyRef, Kind, Record, UnixMillis, Version};
+use gyre_storage::{KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
-use crate::client::acl::{Denied, User, users};
+use crate::client::acl::{Denied, User};
 use crate::client::commands::{Arguments, CommandError, Context};
 use crate::client::connections::Connections;
+use crate::client::errands::Errand;
 use crate::client::notifications;
-use crate::client::scripts;
-use crate::client::shared::Shared;
 use crate::client::table::{self, Command, Run};
 use crate::client::transaction;
 use crate::worker::Worker;
 use crate::worker::clients::Asker;
-use crate::worker::waits::Wanted;
 
 /// Nobody says whether it was done.
 const UNKNOWN_END: CommandError = CommandError::Cluster(Failure::Timeout { needed: 1, acked: 0 });
 
 /// How often whoever waits for a long job hears that it goes on.
 const SIGN_EVERY: Duration = Duration::from_millis(500);
-
-/// So long a client is in line before it looks anew who leads the key: well below the time of a request.
-const IN_LINE_FOR: Duration = Duration::from_secs(1);
-/// And so long before it looks again if nobody does.
-const LEADERLESS: Duration = Duration::from_millis(100);
-/// Begins a request to be put in line.
-const WAIT: &[u8] = b"wait";
-/// Begins one to leave it.
-const CALL_OFF: &[u8] = b"call-off";
-/// The request to end all scripts. Whoever has ended one says so.
-const KILL: &[u8] = b"kill";
-/// The request to read the users.
-const RENEW_USERS: &[u8] = b"renew-users";
 
 /// Commands to be done as one.
 #[derive(Clone, Debug, PartialEq)]
@@ -62,7 +49,12 @@ pub struct Job {
     /// Keys that must be what they were.
     pub watched: Vec<Watched>,
     pub commands: Vec<Arguments>,
+    /// Kept while clients of the node that was asked keep copies: they hear of it before the reply, wherever it has run.
+    pub changed: Option<Changed>,
 }
+
+/// The keys that a job has changed, each with its database.
+pub type Changed = Rc<RefCell<BTreeSet<(u8, Vec<u8>)>>>;
 
 /// What a connection keeps for its next EXEC.
 #[derive(Default)]
@@ -118,7 +110,18 @@ impl Job {
     pub fn of(cx: &Context, resp: Resp, command: Arguments) -> Job {
         let (db, levels) = (cx.db(), cx.levels());
         let (user, is_exec, is_contended) = (cx.user().map(|user| user.name.clone()), false, false);
-        Job { db, levels, resp, is_exec, is_contended, user, watched: Vec::new(), commands: vec![command] }
+        let changed = cx.node().are_keys_tracked().then(Changed::default);
+        Job {
+            db,
+            levels,
+            resp,
+            is_exec,
+            is_contended,
+            user,
+            watched: Vec::new(),
+            commands: vec![command],
+            changed,
+        }
     }
 
     /// The first key that a command names.
@@ -144,7 +147,12 @@ impl Job {
         let leader = self
             .first_key()
             .and_then(|first| cx.worker().look(|core| core.leader_of(first, self.levels.quorums)));
-        self.run_at(cx, leader.unwrap_or(cx.node().id)).await
+        let reply = self.run_at(cx, leader.unwrap_or(cx.node().id)).await;
+        if let Some(changed) = self.changed.as_deref().map(RefCell::take) {
+            let keys = changed.iter().map(|(db, key)| KeyRef::new(*db, key));
+            cx.tell(|copies| keys.flat_map(|key| copies.changed(key, UNKNOWN)).collect()).await;
+        }
+        reply
     }
 
     /// Does it together with all others that are contended, where these meet: of the nodes that lead any of its `keys` on the first.
@@ -168,7 +176,7 @@ impl Job {
             cx.worker().ask(|core, shell, now, tag| core.run_at(shell, now, tag, node, commands)).await;
         match told {
             Outcome::Told(mut answers) => match answers.pop() {
-                Some((_, reply)) => raw(reply),
+                Some((_, reply)) => self.decode_reply(reply),
                 None => UNKNOWN_END.into(),
             },
             Outcome::Failed(failure) => CommandError::Cluster(failure).into(),
@@ -185,7 +193,7 @@ impl Job {
         cx.node().on_worker(worker, move |worker| {
             worker.clients().run(worker, Asker::Worker(told), &commands);
         });
-        Some(reply.await.map_or(UNKNOWN_END.into(), raw))
+        Some(reply.await.map_or(UNKNOWN_END.into(), |reply| self.decode_reply(reply)))
     }
 
     /// Runs its commands as a part of a transaction.
@@ -222,6 +230,7 @@ impl Job {
             u8::from(self.is_contended).to_string().into_bytes(),
             // A name may be empty.
             self.user.as_ref().map_or_else(Vec::new, |name| [b"=", name.as_slice()].concat()),
+            u8::from(self.changed.is_some()).to_string().into_bytes(),
         ];
         for Watched { db, key, digest, was_there } in &self.watched {
             let numbers = [u64::from(*db), *digest, u64::from(*was_there)];
@@ -237,11 +246,10 @@ impl Job {
     /// What [`encode`](Job::encode) has made of it; `None` if these bytes are nothing of the kind.
     fn decode(bytes: &[u8]) -> Option<Job> {
         let (mut parser, mut rest, mut requests) = (Parser::new(), bytes, Vec::new());
-        let limits = Limits { bulk_bytes_max: usize::MAX, ..Limits::DEFAULT };
         while !rest.is_empty() {
-            let Parsed::Request { consumed } = parser.parse(rest, &limits).ok()? else { return None };
-            requests.push(parser.args(rest).to_owned());
-            rest = rest.get(consumed..)?;
+            let (request, after) = take_request(&mut parser, rest)?;
+            requests.push(request);
+            rest = after;
         }
         let mut requests = requests.into_iter();
         let head = requests.next()?;
@@ -251,7 +259,7 @@ impl Job {
         let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
         let mut watched = Vec::new();
         let user = head.get(6).strip_prefix(b"=").map(<[u8]>::to_vec);
-        for at in (7..head.len()).step_by(4) {
+        for at in (8..head.len()).step_by(4) {
             let number = |index| integer(head.get(index)).map(i64::cast_unsigned);
             watched.push(Watched {
                 db: byte(at + 1)?,
@@ -261,7 +269,31 @@ impl Job {
             });
         }
         let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
-        Some(Job { db: byte(0)?, levels, resp, is_exec, is_contended, user, watched, commands })
+        let changed = (byte(7)? == 1).then(Changed::default);
+        Some(Job { db: byte(0)?, levels, resp, is_exec, is_contended, user, watched, commands, changed })
+    }
+
+    /// Its `reply` for whoever has asked. If that wants to know what has changed, a request comes first: an empty word, and each key behind
+    /// its database.
+    fn encode_reply(&self, reply: &Reply, out: &mut Vec<u8>) {
+        if let Some(changed) = &self.changed {
+            let mut words = vec![Vec::new()];
+            words.extend(changed.borrow().iter().map(|(db, key)| [&[*db], &key[..]].concat()));
+            put_request(out, words.iter().map(Vec::as_slice));
+        }
+        reply.write(&mut Writer::new(out, self.resp));
+    }
+
+    /// Takes in what [`encode_reply`](Job::encode_reply) has made.
+    fn decode_reply(&self, bytes: Vec<u8>) -> Reply {
+        let Some(changed) = &self.changed else { return raw(bytes) };
+        let Some((words, reply)) = take_request(&mut Parser::new(), &bytes) else {
+            return UNKNOWN_END.into();
+        };
+        changed.replace(
+            words.from(0).filter_map(<[u8]>::split_first).map(|(db, key)| (*db, key.to_vec())).collect(),
+        );
+        raw(reply.to_vec())
     }
 }
 
@@ -277,136 +309,14 @@ fn no_longer_allowed(denied: Denied) -> Reply {
     Reply::Error(format!("{text} {reason}").into())
 }
 
-/// Waits in line until `key` may have what is `wanted`, where its changes are led. Answers after a while in any case: who leads may have changed.
-pub async fn wait_for(cx: &Context, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
-    let (here, placed) = (cx.node(), KeyRef::new(db, key));
-    let leader = cx.worker().look(|core| core.leader_of(placed, cx.levels().quorums));
-    let Some(leader) = leader.filter(|leader| *leader != here.id) else {
-        return wait_here(cx.worker(), db, key, wanted, since).await;
-    };
-    let mut guest =
-        Guest { worker: cx.worker(), leader, place: (db, key), number: rand::random(), is_served: false };
-    let numbers = [guest.number, u64::from(db), wanted.kind as u64, since.0];
-    let told = tell(cx.worker(), leader, &[WAIT, key], numbers.into_iter().chain(wanted.unlike)).await;
-    guest.is_served = told.is_some();
-    if told.is_none() {
-        // It is not there, and the next one is not known yet.
-        tokio::time::sleep(LEADERLESS).await;
-    }
+/// The request that `bytes` begin with, and what follows it.
+fn take_request<'a>(parser: &mut Parser, bytes: &'a [u8]) -> Option<(Arguments, &'a [u8])> {
+    let limits = Limits { bulk_bytes_max: usize::MAX, ..Limits::DEFAULT };
+    let Parsed::Request { consumed } = parser.parse(bytes, &limits).ok()? else { return None };
+    Some((parser.args(bytes).to_owned(), bytes.get(consumed..)?))
 }
 
-/// Somebody in line on another node.
-struct Guest<'a> {
-    worker: &'a Rc<Worker>,
-    leader: NodeId,
-    place: (u8, &'a [u8]),
-    number: u64,
-    is_served: bool,
-}
-
-impl Drop for Guest<'_> {
-    fn drop(&mut self) {
-        if !self.is_served {
-            let (worker, leader, number) = (Rc::clone(self.worker), self.leader, self.number);
-            let (db, key) = (self.place.0, self.place.1.to_vec());
-            tokio::task::spawn_local(async move {
-                tell(&worker, leader, &[CALL_OFF, &key], [number, db.into()]).await;
-            });
-        }
-    }
-}
-
-/// Tells `node` a request of `words` and `numbers`. `None`: it does not answer.
-async fn tell(
-    worker: &Rc<Worker>,
-    node: NodeId,
-    words: &[&[u8]],
-    numbers: impl IntoIterator<Item = u64>,
-) -> Option<Vec<u8>> {
-    let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
-    let words: Vec<Vec<u8>> = words.iter().map(|word| word.to_vec()).chain(numbers).collect();
-    let mut out = Vec::new();
-    put_request(&mut out, words.iter().map(Vec::as_slice));
-    match worker.ask(|core, shell, now, tag| core.run_at(shell, now, tag, node, out)).await {
-        Outcome::Told(mut answers) => answers.pop().map(|(_, answer)| answer),
-        _ => None,
-    }
-}
-
-/// Ends the scripts that run on any node. Answers whether there was one.
-pub async fn kill_everywhere(cx: &Context) -> bool {
-    let is_here = scripts::kill(&cx.shared().scripts);
-    let answers = tell_others(cx, KILL).await;
-    is_here || answers.into_iter().flatten().any(|answer| !answer.is_empty())
-}
-
-/// Has all nodes that are up go by users that have changed.
-pub async fn renew_users_everywhere(cx: &Context) {
-    // Whoever does not answer looks by itself within a second.
-    tokio::join!(users::renew(cx.worker(), cx.shared()), tell_others(cx, RENEW_USERS));
-}
-
-/// Tells all other nodes that are up `word`, and waits for their answers.
-async fn tell_others(cx: &Context, word: &[u8]) -> Vec<Option<Vec<u8>>> {
-    let (here, ring) = (cx.node(), cx.node().ring());
-    let others = ring.members().iter().copied().filter(|id| *id != here.id && here.peers.is_up(*id));
-    join_all(others.map(async |node| tell(cx.worker(), node, &[word], []).await)).await
-}
-
-async fn wait_here(worker: &Rc<Worker>, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
-    let node = worker.node();
-    let waiting = node.waits.wait(&node.store, worker.now().wall, KeyRef::new(db, key), wanted, since);
-    let _ = tokio::time::timeout(IN_LINE_FOR, waiting).await;
-}
-
-/// What a node asks another for that is no job.
-enum Errand {
-    Wait { guest: u64, db: u8, key: Vec<u8>, wanted: Wanted, since: Hlc },
-    CallOff { guest: u64, db: u8, key: Vec<u8> },
-    Kill,
-    RenewUsers,
-}
-
-impl Errand {
-    /// What [`tell`] has put there; `None` if these bytes are nothing of the kind.
-    fn decode(bytes: &[u8]) -> Option<Errand> {
-        let mut parser = Parser::new();
-        let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
-        let args = parser.args(bytes);
-        let number = |index| integer(args.arg(index)).map(i64::cast_unsigned);
-        let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
-        match args.arg(0) {
-            WAIT => {
-                let wanted = Wanted { kind: Kind::of_code(byte(4)?)?, unlike: number(6) };
-                let (key, since) = (args.arg(1).to_vec(), Hlc(number(5)?));
-                Some(Errand::Wait { guest: number(2)?, db: byte(3)?, key, wanted, since })
-            }
-            CALL_OFF => Some(Errand::CallOff { guest: number(2)?, db: byte(3)?, key: args.arg(1).to_vec() }),
-            KILL => Some(Errand::Kill),
-            RENEW_USERS => Some(Errand::RenewUsers),
-            _ => None,
-        }
-    }
-
-    /// Does it. Answers what [`tell`] gives.
-    async fn run(self, worker: &Rc<Worker>, shared: &Shared) -> Vec<u8> {
-        let waits = &worker.node().waits;
-        match self {
-            Errand::Wait { guest, db, key, wanted, since } => {
-                waits.wait_for_guest(guest, wait_here(worker, db, &key, wanted, since)).await;
-            }
-            Errand::CallOff { guest, db, key } => {
-                waits.call_off(guest, &worker.node().store, worker.now().wall, KeyRef::new(db, &key));
-            }
-            Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
-            Errand::Kill => {}
-            Errand::RenewUsers => _ = users::renew(worker, shared).await,
-        }
-        Vec::new()
-    }
-}
-
-fn put_request<'a>(out: &mut Vec<u8>, words: impl ExactSizeIterator<Item = &'a [u8]>) {
+pub(super) fn put_request<'a>(out: &mut Vec<u8>, words: impl ExactSizeIterator<Item = &'a [u8]>) {
     let writer = &mut Writer::new(out, Resp::Two);
     writer.array(words.len());
     words.for_each(|word| writer.bulk(word));
@@ -465,14 +375,14 @@ impl Connections {
                     .as_ref()
                     .map(|name| self.shared.users.get(name).unwrap_or_else(|| User::new(name).into()));
                 let cx = Context::alone(Rc::clone(&worker), self, job.db, job.levels).of_user(user);
-                let (resp, job) = (job.resp, Rc::new(job));
+                let job = Rc::new(job);
                 let reply = match asker {
                     Asker::Peer { link, request } => {
                         with_signs(&worker, (link, request), transaction::run(&cx, &job)).await
                     }
                     Asker::Worker(_) => transaction::run(&cx, &job).await,
                 };
-                reply.write(&mut Writer::new(&mut out, resp));
+                job.encode_reply(&reply, &mut out);
             }
             match asker {
                 Asker::Peer { link, request } => {
@@ -504,6 +414,7 @@ async fn with_signs(
 mod tests {
     use super::*;
     use gyre_cluster::level::{Consistency, Quorums};
+    use gyre_storage::Hlc;
 
     #[test]
     fn a_job_survives_the_way_to_its_leader() {
@@ -518,6 +429,7 @@ mod tests {
             is_exec: true,
             is_contended: true,
             user: Some(Vec::new()),
+            changed: Some(Changed::default()),
             watched: vec![
                 Watched::new(3, b"a\r\n", &record, now),
                 Watched::new(0, b"", &Record::ABSENT, now),

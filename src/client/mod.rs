@@ -27,6 +27,7 @@ pub mod pipeline;
 pub mod render;
 
 mod acknowledgements;
+mod errands;
 pub mod health;
 pub mod metrics;
 mod notifications;

@@ -182,22 +182,24 @@ async fn post(worker: &Rc<Worker>, shared: &Arc<Shared>, channel: &[u8], message
     let _ = channels::publish(worker, shared, (Kind::Channel, channel), message).await;
 }
 
-/// Publishes which keys expire, for as long as the node runs.
+/// Tells subscribers, and nodes whose clients keep copies, which keys expire, for as long as the node runs.
 pub async fn tell_expired(worker: Rc<Worker>, shared: Arc<Shared>) {
     let mut told = worker.now().wall;
     loop {
         let chosen = worker.config().notify_keyspace_events;
-        let is_wanted = chosen.are_any() && chosen.has('x');
+        let is_published = chosen.are_any() && chosen.has('x');
+        let is_wanted = is_published || worker.node().store.are_changes_asked();
         tokio::time::sleep(if is_wanted { LOOK_EVERY } else { LOOK_EVERY_IDLE }).await;
         let (since, now) = (std::mem::replace(&mut told, worker.now().wall), worker.now().wall);
-        if !is_wanted {
+        if !is_wanted && !worker.node().store.are_changes_asked() {
             continue;
         }
         let store = Arc::clone(&worker.node().store);
         // A store that fails says so elsewhere.
         let expired = blocking(move || expired(&store, since, now)).await.unwrap_or_default();
         for (db, key) in expired {
-            if leads(&worker, KeyRef::new(db, &key)) {
+            worker.node().store.note_expired(KeyRef::new(db, &key));
+            if is_published && leads(&worker, KeyRef::new(db, &key)) {
                 for (channel, message) in posts(chosen, (db, &key), "expired") {
                     post(&worker, &shared, &channel, &message).await;
                 }

@@ -267,6 +267,11 @@ impl Pipeline {
         self.started.push_back(Started { pending: None, bytes, reply });
     }
 
+    /// Whether the reply of command `sequence` is still to be written.
+    pub fn is_unanswered(&self, sequence: u32) -> bool {
+        (sequence.wrapping_sub(self.head) as usize) < self.started.len()
+    }
+
     /// Writes between two replies, as early as can be.
     pub fn interject(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.tail());

@@ -25,6 +25,11 @@ use crate::client::table::{self, Run};
 pub const FUNCTIONS_DB: u8 = 254;
 pub const SCRIPTS_DB: u8 = 255;
 
+/// Whether database `db` has keys of clients.
+pub fn is_of_clients(db: u8) -> bool {
+    db < FUNCTIONS_DB
+}
+
 /// Texts that a node keeps in memory take no more.
 const KNOWN_BYTES_MAX: usize = 64 << 20;
 /// A worker keeps so many idle interpreters.

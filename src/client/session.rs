@@ -30,7 +30,7 @@ use crate::client::render::Render;
 use crate::client::settings::{Multi, ReplyMode, SessionSettings};
 use crate::client::slowlog;
 use crate::client::table::{self, Command, Run};
-use crate::client::tracking::{self, Tracking};
+use crate::client::tracking;
 use crate::worker::room::LONG_REQUEST_BYTES;
 use crate::worker::{Turn, tag_of};
 
@@ -445,7 +445,7 @@ impl Session {
             self.settings.reply_mode = ReplyMode::Skip;
         }
         if let Some(tracking) = &mut self.settings.tracking
-            && !command.name.starts_with("client")
+            && !(command.name.starts_with("client") || command.name == "multi")
         {
             // It was said of this command.
             tracking.caching = None;
@@ -521,8 +521,8 @@ impl Session {
         let is_one_of_many = jobs::is_one_of_many(command, args);
         let is_told = turn.config.notify_keyspace_events.are_any() && command.flags.has("write");
         let written = is_told.then(|| notifications::written(command, args, self.settings.db));
-        let is_kept = command.flags.has("readonly")
-            && self.settings.tracking.as_mut().is_some_and(Tracking::is_next_kept);
+        let is_kept =
+            self.settings.tracking.as_mut().is_some_and(|tracking| tracking.keeps(command, sequence));
         let (worker, connections) = (Rc::clone(turn.worker), Rc::clone(&self.connections));
         let cx = Context::new(worker, connections, self.index, &self.settings, is_kept);
         tokio::task::spawn_local(async move {

@@ -14,6 +14,7 @@ use crate::client::metrics::Metrics;
 use crate::client::registry::ClientRegistry;
 use crate::client::scripts::Scripts;
 use crate::client::slowlog::SlowLog;
+use crate::client::tracking::Told;
 use crate::client::transaction::GroupKey;
 
 /// See the module's documentation.
@@ -30,6 +31,8 @@ pub struct Shared {
     pub scans: Ahead,
     /// What clients keep of what they have read.
     pub copies: Mutex<Copies>,
+    /// The last time that clients were told of old copies.
+    pub told: Mutex<Told>,
     /// Who listens to what.
     pub channels: Mutex<Channels>,
     /// Messages on their way from one worker to the clients of another.
@@ -60,6 +63,7 @@ impl Shared {
             slowlog: SlowLog::default(),
             scans: Ahead::default(),
             copies: Mutex::default(),
+            told: Mutex::default(),
             channels: Mutex::default(),
             passing: Passing::new(workers),
             scripts: Scripts::default(),

@@ -1,15 +1,17 @@
 //! `CLIENT TRACKING`: clients keep copies of what they read, and are told when these are old. Which copies there are
-//! [`Copies`](gyre_cluster::tracking::Copies) knows, for all workers; here is how changes reach it and how clients are told.
+//! [`Copies`] knows, for all workers; here is how changes reach it and how clients are told.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gyre_cluster::tracking::{Outdated, Reader};
+use gyre_cluster::tracking::{Copies, Outdated, Reader};
 use gyre_protocol::{Reply, Resp, Writer};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::client::commands::words::number;
 use crate::client::session::Session;
+use crate::client::shared::Shared;
+use crate::client::table::Command;
 use crate::worker::Worker;
 
 /// Where clients of RESP2 hear which copies are old.
@@ -19,12 +21,16 @@ const CHANNEL: &str = "__redis__:invalidate";
 #[derive(Clone, Debug)]
 pub struct Tracking {
     pub mode: TrackingMode,
+    /// `BCAST`: it is told of every key that begins with one of these. Empty without that.
+    pub prefixes: Vec<Vec<u8>>,
     /// `NOLOOP`: it is not told of what it changes itself.
     pub no_loop: bool,
     /// `REDIRECT`: another connection of this node is told instead.
     pub redirect: Option<Redirect>,
     /// What `CLIENT CACHING` has said of the next command.
     pub caching: Option<bool>,
+    /// The sequence number of the last command whose reply it keeps.
+    pub last_kept: Option<u32>,
     #[expect(dead_code, reason = "it counts by being there")]
     /// For [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked).
     pub counted: Arc<()>,
@@ -58,6 +64,22 @@ impl Tracking {
     pub fn is_next_kept(&mut self) -> bool {
         self.caching.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
+
+    /// Whether the client keeps what `command`, which begins as number `sequence`, reads: be it by the commands that it runs.
+    pub fn keeps(&mut self, command: &Command, sequence: u32) -> bool {
+        let reads =
+            command.flags.has("readonly") || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
+        let is_kept = self.is_next_kept() && reads;
+        if is_kept {
+            self.last_kept = Some(sequence);
+        }
+        is_kept
+    }
+
+    /// Whether the client may keep `key` at all.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
 }
 
 /// The connection at `place` of worker `worker`, of client `client`.
@@ -89,6 +111,18 @@ pub fn broken(client: u64) -> Reply {
 }
 
 impl Session {
+    /// Tells the client which of its copies are old. A reply that is still to come may bring such a copy: then once more behind that.
+    pub fn tell_outdated(&mut self, outdated: &[Outdated]) {
+        let push = invalidation(outdated);
+        self.interject(&push);
+        let last_kept = self.settings.tracking.as_ref().and_then(|tracking| tracking.last_kept);
+        if self.settings.resp == Resp::Three
+            && last_kept.is_some_and(|last| self.pipeline.is_unanswered(last))
+        {
+            self.pipeline.immediate(|out| push.write(&mut Writer::new(out, Resp::Three)));
+        }
+    }
+
     /// Tells the client which copies of another one are old.
     pub fn tell_for_other(&mut self, outdated: &[Outdated]) {
         let resp = self.settings.resp;
@@ -111,11 +145,47 @@ impl Session {
     }
 }
 
-/// Tells clients which of their copies are old. Answers once all that can be told have been sent it.
-pub async fn tell(worker: &Rc<Worker>, mut outdated: Vec<Outdated>, changed_by: Option<u64>) {
+/// That clients are being told of old copies.
+#[derive(Clone, Default)]
+pub struct Told(Option<watch::Receiver<()>>);
+
+impl Told {
+    /// Waits until all that can be told have been sent it.
+    pub async fn sent(self) {
+        if let Some(mut over) = self.0 {
+            // Nobody sends anything: it ends when the other side is dropped.
+            let _ = over.changed().await;
+        }
+    }
+}
+
+/// Tells clients of the copies that `find` says are old. The answer also covers all that were found before: somebody else may have heard of the
+/// same change first.
+pub fn tell(
+    worker: &Rc<Worker>,
+    shared: &Shared,
+    changed_by: Option<u64>,
+    find: impl FnOnce(&mut Copies) -> Vec<Outdated>,
+) -> Told {
+    let mut last = shared.told.lock();
+    let outdated = find(&mut shared.copies.lock());
+    if !outdated.is_empty() {
+        let (under_way, over) = watch::channel(());
+        let (worker, earlier) = (Rc::clone(worker), std::mem::replace(&mut *last, Told(Some(over))));
+        tokio::task::spawn_local(async move {
+            send(&worker, outdated, changed_by).await;
+            earlier.sent().await;
+            drop(under_way);
+        });
+    }
+    last.clone()
+}
+
+async fn send(worker: &Rc<Worker>, mut outdated: Vec<Outdated>, changed_by: Option<u64>) {
     let (told, mut all_told) = mpsc::channel::<()>(1);
     // Each reader's together, and the readers of each worker.
-    outdated.sort_by_key(|outdated| outdated.reader);
+    outdated.sort();
+    outdated.dedup();
     let mut outdated = outdated.into_iter().peekable();
     while let Some(first) = outdated.peek() {
         let (index, ..) = parts_of(first.reader);

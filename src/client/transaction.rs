@@ -16,7 +16,6 @@ use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::modify::Modify;
 use gyre_cluster::outcome::{Failure, Outcome};
-use gyre_cluster::tracking::UNKNOWN;
 use gyre_cluster::transaction::{Around, Draft};
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, UnixMillis, Version};
@@ -25,7 +24,8 @@ use tokio::sync::oneshot;
 use crate::client::acl::users::{USERS, USERS_DB};
 use crate::client::channels;
 use crate::client::commands::{CommandError, Context};
-use crate::client::jobs::{self, Job};
+use crate::client::errands;
+use crate::client::jobs::{Changed, Job};
 
 /// For so long a transaction is tried, at least, while others change its keys.
 const TRIED_FOR: Duration = Duration::from_secs(2);
@@ -53,6 +53,8 @@ pub struct Transaction {
     /// A key could not be read.
     failure: Cell<Option<Failure>>,
     posts: RefCell<Vec<Post>>,
+    /// That of the job that is running.
+    changed: RefCell<Option<Changed>>,
 }
 
 /// A message to be published.
@@ -72,6 +74,7 @@ impl Transaction {
             is_killed: Cell::new(false),
             failure: Cell::new(None),
             posts: RefCell::default(),
+            changed: RefCell::default(),
         }
     }
 
@@ -114,6 +117,13 @@ impl Transaction {
         let around = Around { now: self.now, actor, pusher, stamp: &stamp };
         let changed = self.draft.borrow_mut().modify(key, modify, &around);
         changed.map_or_else(Outcome::Refused, Outcome::Modified)
+    }
+
+    /// The job that is running has changed `key`.
+    pub fn note_changed(&self, key: KeyRef<'_>) {
+        if let Some(changed) = &*self.changed.borrow() {
+            changed.borrow_mut().insert((key.db, key.key.to_vec()));
+        }
     }
 
     /// What it has seen is not what its client wants. If it may be out of date it runs again.
@@ -226,6 +236,8 @@ impl Member {
     }
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
+        // What an earlier run has changed does not count.
+        transaction.changed.replace(self.job.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
         match &self.killed {
             Some(reply) => reply.clone(),
             None => self.job.run_once(&self.cx.within(Rc::clone(transaction))).await,
@@ -287,11 +299,8 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         written = draft.written().map(|(key, ..)| key.clone()).collect();
         match commit(&cx, draft, is_fresh, held).await {
             Outcome::Committed => {
-                for key in &written {
-                    cx.changed(key.key(), UNKNOWN).await;
-                }
                 if written.iter().any(|key| key.key() == KeyRef::new(USERS_DB, USERS)) {
-                    jobs::renew_users_everywhere(&cx).await;
+                    errands::renew_users_everywhere(&cx).await;
                 }
                 for Post { kind, channel, message } in transaction.posts.take() {
                     // It is told at most once.

@@ -9,12 +9,15 @@ use crate::version::Version;
 
 /// How many changes are remembered: as many as a busy node stores between two questions, four times over.
 const KEPT_MAX: usize = 1 << 14;
+/// And how many bytes of their keys.
+const KEY_BYTES_MAX: usize = 2 << 20;
 
-/// A row was stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A row was stored, or a key has expired.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// [`KeyRef::hash64`](crate::KeyRef::hash64) of its key.
-    pub hash: u64,
+    pub db: u8,
+    pub key: Vec<u8>,
+    /// Of the row; [`Version::ZERO`] for an expiry.
     pub version: Version,
 }
 
@@ -37,6 +40,7 @@ pub(crate) struct ChangeLog {
 #[derive(Debug, Default)]
 struct Log {
     changes: VecDeque<Change>,
+    key_bytes: usize,
     /// The number of the change that comes next.
     next: u64,
     /// How many have come since somebody asked.
@@ -47,20 +51,26 @@ impl ChangeLog {
     /// Takes `changes` in, which every read already sees. The caller has had a full fence since, as has whoever asks: so either this
     /// finds out about that, or a read after the answer sees the rows.
     pub(crate) fn add(&self, changes: impl Iterator<Item = Change>) {
-        if !self.is_asked.load(Ordering::SeqCst) {
+        if !self.is_asked() {
             return;
         }
         let log = &mut *self.log.lock();
         for change in changes {
+            log.key_bytes += change.key.len();
             log.changes.push_back(change);
             (log.next, log.unasked) = (log.next + 1, log.unasked + 1);
         }
-        let surplus = log.changes.len().saturating_sub(KEPT_MAX);
-        log.changes.drain(..surplus);
+        while log.changes.len() > KEPT_MAX || log.key_bytes > KEY_BYTES_MAX {
+            log.key_bytes -= log.changes.pop_front().map_or(0, |oldest| oldest.key.len());
+        }
         if log.unasked > KEPT_MAX {
             self.is_asked.store(false, Ordering::SeqCst);
             log.lose();
         }
+    }
+
+    pub(crate) fn is_asked(&self) -> bool {
+        self.is_asked.load(Ordering::SeqCst)
     }
 
     /// Any key may have changed.
@@ -79,7 +89,7 @@ impl ChangeLog {
         let known = skipped.filter(|skipped| *skipped <= log.changes.len());
         Changes {
             next: log.next,
-            known: known.map(|skipped| log.changes.range(skipped..).copied().collect()),
+            known: known.map(|skipped| log.changes.range(skipped..).cloned().collect()),
         }
     }
 }
@@ -87,6 +97,7 @@ impl ChangeLog {
 impl Log {
     fn lose(&mut self) {
         self.changes.clear();
+        self.key_bytes = 0;
         // So that nobody who has asked before asks from where the log begins now.
         self.next += 1;
     }
@@ -97,12 +108,16 @@ mod tests {
     use super::*;
     use crate::version::Hlc;
 
-    fn changes(hashes: std::ops::Range<u64>) -> impl Iterator<Item = Change> {
-        hashes.map(|hash| Change { hash, version: Version { hlc: Hlc(hash), node: 1 } })
+    fn changes(clocks: std::ops::Range<u64>) -> impl Iterator<Item = Change> {
+        clocks.map(|clock| Change {
+            db: 0,
+            key: b"k".to_vec(),
+            version: Version { hlc: Hlc(clock), node: 1 },
+        })
     }
 
     fn known(log: &ChangeLog, from: u64) -> Option<Vec<u64>> {
-        log.since(from).known.map(|changes| changes.iter().map(|change| change.hash).collect())
+        log.since(from).known.map(|changes| changes.iter().map(|change| change.version.hlc.0).collect())
     }
 
     #[test]
@@ -116,6 +131,14 @@ mod tests {
         assert_eq!((known(&log, next + 3), known(&log, next + 4)), (Some(vec![]), None));
         log.lose();
         assert_eq!(known(&log, next + 3), None);
+    }
+
+    #[test]
+    fn long_keys_take_bounded_memory() {
+        let log = ChangeLog::default();
+        let Changes { next, .. } = log.since(0);
+        log.add(changes(0..3).map(|change| Change { key: vec![0; KEY_BYTES_MAX / 2], ..change }));
+        assert_eq!((known(&log, next), known(&log, next + 1)), (None, Some(vec![1, 2])));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::batch::Batch;
 use crate::cache::{Lookup, RowCache};
 use crate::census::Census;
-use crate::changes::{ChangeLog, Changes};
+use crate::changes::{Change, ChangeLog, Changes};
 use crate::engine::memory::{Memory, MemoryDisk};
 use crate::engine::{Engine, Tier};
 use crate::error::StorageError;
@@ -232,10 +232,20 @@ impl Store {
         self.latest.taken_over_until(hash) >= asked_at
     }
 
-    /// The rows that were stored since change number `from`, by the numbers of this process; every read sees them. Expiry is no change.
+    /// The rows that were stored since change number `from`, by the numbers of this process; every read sees them.
     /// Not cheap for a while after it was called: each commit then takes a lock.
     pub fn changes_since(&self, from: u64) -> Changes {
         self.changes.since(from)
+    }
+
+    /// Whether somebody has [asked for changes](Store::changes_since) of late.
+    pub fn are_changes_asked(&self) -> bool {
+        self.changes.is_asked()
+    }
+
+    /// Whoever asks for changes is to hear that `key` has expired, for which no row is stored.
+    pub fn note_expired(&self, key: KeyRef<'_>) {
+        self.changes.add(iter::once(Change { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
     /// Says that these keys are about to be read, at most [`TOUCHED_MAX`] at a time: they then wait for memory together

@@ -1,5 +1,6 @@
 //! `CLIENT TRACKING`: clients that keep copies of what they read hear of every change.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::Cluster;
@@ -99,6 +100,63 @@ fn a_change_through_the_same_node_is_told_before_it_is_acknowledged() {
             assert_eq!(reader.run("PING").1, ["k"], "round {round}");
         }
     }
+}
+
+/// A transaction runs on the node that leads its first key. Of so many keys each node leads some.
+#[test]
+fn what_a_transaction_changes_is_told_before_its_reply_wherever_it_runs() {
+    let cluster = Cluster::start(3);
+    let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, ""), cluster.client(0));
+    for number in 0..40 {
+        let key = format!("undeclared{number}");
+        reader.run(&format!("GET {key}"));
+        writer.run(&format!("EVAL redis.call('INCR',ARGV[1]) 1 first{number} {key}"));
+        assert_eq!(reader.run("PING").1, [key]);
+    }
+}
+
+/// As rueidis reads.
+#[test]
+fn what_transactions_and_scripts_read_is_tracked() {
+    let cluster = Cluster::start(3);
+    let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, "OPTIN"), cluster.client(0));
+    let script = ["EVAL return(redis.call('GET',KEYS[1])) 1 b"];
+    for (key, lines) in [("a", &["MULTI", "PTTL a", "GET a", "EXEC"][..]), ("b", &script)] {
+        reader.0.run("CLIENT CACHING YES");
+        lines.iter().for_each(|line| drop(reader.0.run(line)));
+        writer.run(&format!("SET {key} 1"));
+        assert_eq!(reader.run("PING").1, [key]);
+    }
+}
+
+#[test]
+fn a_reply_that_is_old_when_it_comes_is_followed_by_its_invalidation() {
+    let cluster = Cluster::start(1);
+    let mut reader = Tracker::connect(&cluster, 0, "");
+    reader.0.send_raw(b"MULTI\r\nGET k\r\nSET k 1\r\nEXEC\r\n").unwrap();
+    while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
+    assert_eq!(reader.told(), ["k"]);
+}
+
+#[test]
+fn who_tracks_prefixes_hears_of_keys_that_it_has_not_read() {
+    let cluster = Cluster::start(4);
+    let mut clients = cluster.clients();
+    clients[1].run("SET cart:expiring 1 PX 4000");
+    let mut reader = Tracker::connect(&cluster, 0, "BCAST PREFIX user: PREFIX cart:");
+    let lines = ["SET user:1 1", "HSET cart:2 a 1", "MSET other 1 user:3 1", "INCR user:4"];
+    for (client, line) in clients.iter_mut().zip(lines) {
+        client.run("SET users 1");
+        client.run(line);
+    }
+    eventually_equals("it expires", &Reply::Integer(0), || clients[1].run("EXISTS cart:expiring"));
+    let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
+    let mut told = BTreeSet::new();
+    eventually_equals("all are told, and no others", &expected, || {
+        // A node that is slow to answer has it forget everything.
+        told.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
+        told.clone()
+    });
 }
 
 #[test]

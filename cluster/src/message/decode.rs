@@ -248,7 +248,7 @@ impl<'a> Reader<'a> {
         let (next, is_known) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
         while is_known && !self.bytes.is_empty() {
-            changes.push(Change { hash: self.u64()?, version: self.version()? });
+            changes.push(Change { db: self.u8()?, key: self.sized()?.to_vec(), version: self.version()? });
         }
         Ok(Changes { next, known: is_known.then_some(changes) })
     }

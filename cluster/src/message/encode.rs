@@ -137,8 +137,9 @@ impl Message<'_> {
                 out.push(kind::CHANGES);
                 [asked_at.0, *process, changes.next].into_iter().for_each(|number| put_u64(out, number));
                 out.push(u8::from(changes.known.is_some()));
-                for Change { hash, version } in changes.known.iter().flatten() {
-                    put_u64(out, *hash);
+                for Change { db, key, version } in changes.known.iter().flatten() {
+                    out.push(*db);
+                    put_bytes(out, key);
                     put_version(out, *version);
                 }
             }

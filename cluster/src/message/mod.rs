@@ -39,7 +39,7 @@
 //! | 34 | TakeOver | hash of a key, asked at |
 //! | 35 | Closing | |
 //! | 36 | AskChanges | asked at, process, from |
-//! | 37 | Changes | asked at, process, next, 0 ∣ 1, { hash, version } |
+//! | 37 | Changes | asked at, process, next, 0 ∣ 1, { database, key, version } |
 //! | 38 | Unit | request, asked at, the parts |
 //! | 40 | Purge | the statement |
 //! | 41 | Decide | the step |

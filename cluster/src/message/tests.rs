@@ -173,7 +173,8 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         }
         21 if *choice => Message::AskChanges { asked_at: MonoMicros(*id), process: *number, from: 7 },
         22 if *choice => {
-            let known = option.map(|hash| vec![Change { hash, version }; usize::from(*db)]);
+            let change = |name: u64| Change { db: *db, key: name.to_string().into(), version };
+            let known = option.map(|name| vec![change(name); usize::from(*db)]);
             let changes = Changes { next: *number, known };
             Message::Changes { asked_at: MonoMicros(*id), process: 3, changes }
         }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::client::commands::elements::{mpop, write};
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
+use crate::client::errands;
 use crate::client::jobs::{self, Job};
 use crate::client::registry::Unblocked;
 use crate::worker::waits::{Wanted, newest_entry};
@@ -127,7 +128,8 @@ pub async fn wait(
         }
         wanted.resize(keys.len(), Wanted { kind, unlike: None });
         let waits = keys.iter().zip(wanted);
-        let waits = waits.map(|(key, wanted)| jobs::wait_for(cx, cx.db(), key, wanted, since).boxed_local());
+        let waits =
+            waits.map(|(key, wanted)| errands::wait_for(cx, cx.db(), key, wanted, since).boxed_local());
         let wait = async {
             match end {
                 Some(end) => tokio::time::timeout_at(end, select_all(waits)).await.ok(),

@@ -12,10 +12,10 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
 use gyre_cluster::time::Now;
 use gyre_cluster::topology::Databases;
-use gyre_cluster::tracking::{Outdated, Reader, UNKNOWN};
+use gyre_cluster::tracking::{Copies, Outdated, Reader, UNKNOWN};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{
-    Change, Extent, KeyCount, KeyRef, KeysPage, LiveKey, Place, Record, SlotSet, UnixMillis, Version,
+    Extent, KeyCount, KeyRef, KeysPage, LiveKey, Place, Record, SlotSet, UnixMillis, Version,
 };
 
 use crate::client::access::Standing;
@@ -28,6 +28,7 @@ use crate::client::commands::{Answer, Arguments, CommandError};
 use crate::client::connection::Connection;
 use crate::client::connections::Connections;
 use crate::client::registry::{Accepted, ClientEntry};
+use crate::client::scripts::is_of_clients;
 use crate::client::settings::{Levels, SessionSettings};
 use crate::client::shared::Shared;
 use crate::client::table;
@@ -181,8 +182,7 @@ impl Context {
     pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
         let (place, mut outdated) = ((self.place, sequence), self.outdated.take());
         if self.is_redirected && !outdated.is_empty() {
-            let (worker, outdated) = (Rc::clone(&self.worker), std::mem::take(&mut outdated));
-            tokio::task::spawn_local(async move { tracking::tell(&worker, outdated, None).await });
+            tracking::tell(&self.worker, self.shared(), None, |_| std::mem::take(&mut outdated));
         }
         self.connections.complete_reply(&self.worker, place, reply, &outdated, arguments);
     }
@@ -270,7 +270,7 @@ impl Context {
     }
 
     async fn read_at(&self, key: KeyRef<'_>, wanted: Wanted, level: Level) -> Result<Record, CommandError> {
-        let copy = self.is_kept.then(|| self.begin_copy(key));
+        let copy = self.keeps(key).then(|| self.begin_copy(key));
         let outcome = self.fetch(key, wanted, level).await;
         if let Some(reader) = copy {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
@@ -369,30 +369,38 @@ impl Context {
         }
     }
 
+    /// Whether the client keeps what the command reads of `key`.
+    fn keeps(&self, key: KeyRef<'_>) -> bool {
+        let covers = |own: Rc<Connection>| {
+            own.session.borrow().settings.tracking.as_ref().is_some_and(|it| it.covers(key.key))
+        };
+        self.is_kept && is_of_clients(key.db) && self.connection().is_some_and(covers)
+    }
+
     /// The client is going to keep what is read of `key`.
     fn begin_copy(&self, key: KeyRef<'_>) -> Reader {
         let reader = self.reader();
         let copies_max = self.node().config.load().tracking_table_max_keys;
-        let surplus = self.shared().copies.lock().begin(key, reader, copies_max);
-        if let Some(surplus) = surplus {
-            let worker = Rc::clone(&self.worker);
-            tokio::task::spawn_local(async move { tracking::tell(&worker, vec![surplus], None).await });
-        }
+        tracking::tell(&self.worker, self.shared(), None, |copies| {
+            Vec::from_iter(copies.begin(key, reader, copies_max))
+        });
         reader
     }
 
     /// The command has changed `key`: clients of this node that keep it hear of it before this one has its reply.
     pub async fn changed(&self, key: KeyRef<'_>, version: Version) {
-        // Of what is not committed yet nobody is told.
-        if self.transaction.is_none() && self.node().are_keys_tracked() {
-            let outdated = self.shared().copies.lock().changed(Change { hash: key.hash64(), version });
-            self.tell(outdated).await;
+        match &self.transaction {
+            _ if !is_of_clients(key.db) => {}
+            // Of what is not committed yet nobody is told.
+            Some(transaction) => transaction.note_changed(key),
+            None => self.tell(|copies| copies.changed(key, version)).await,
         }
     }
 
-    async fn tell(&self, outdated: Vec<Outdated>) {
-        if !outdated.is_empty() {
-            tracking::tell(&self.worker, outdated, Some(self.client)).await;
+    /// Tells clients of this node of the copies that `find` says this command has made old.
+    pub async fn tell(&self, find: impl FnOnce(&mut Copies) -> Vec<Outdated>) {
+        if self.node().are_keys_tracked() {
+            tracking::tell(&self.worker, self.shared(), Some(self.client), find).sent().await;
         }
     }
 
@@ -553,8 +561,7 @@ impl Context {
                 if let Some(transaction) = &self.transaction {
                     transaction.draft.borrow_mut().flush(databases);
                 }
-                let outdated = self.shared().copies.lock().outdate_all();
-                self.tell(outdated).await;
+                self.tell(Copies::outdate_all).await;
                 Ok(())
             }
             other => Err(unexpected(other)),

@@ -8,7 +8,8 @@ use gyre_scripting::{Code, Source, shebang};
 
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
-use crate::client::jobs::{self, Job};
+use crate::client::errands;
+use crate::client::jobs::Job;
 use crate::client::scripts::{self, SCRIPTS_DB};
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and both read-only.
@@ -94,7 +95,7 @@ pub fn check_mode(args: &Arguments, refusal: &'static str) -> Result<(), Command
 
 /// `SCRIPT KILL`, `FUNCTION KILL`: ends all scripts that run, at whichever node. What they have written is gone with them.
 pub async fn kill(cx: &Context) -> Answer {
-    if jobs::kill_everywhere(cx).await {
+    if errands::kill_everywhere(cx).await {
         return Ok(Reply::Ok);
     }
     Err(CommandError::text("NOTBUSY No scripts in execution right now."))

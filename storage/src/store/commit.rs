@@ -141,8 +141,8 @@ impl Store {
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
-            let version = parse(&staged)?.row.version;
-            Some(Change { hash: staged.hash, version })
+            let Parsed { key, row, .. } = parse(&staged)?;
+            Some(Change { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
         self.census.apply(&changes, &counted.horizons);
         batch.put_read_back(read_back);

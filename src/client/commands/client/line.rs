@@ -52,7 +52,7 @@ pub fn write(
         .and_then(|()| out.write_all(&settings.library_version));
 }
 
-/// The letters of `flags=`: `P` subscriber, `x` in MULTI, `b` waits in a blocking command, `r` read-only, `e` no-evict, `T` no-touch, `t` tracking, `R` whom
+/// The letters of `flags=`: `P` subscriber, `x` in MULTI, `b` waits in a blocking command, `r` read-only, `e` no-evict, `T` no-touch, `t` tracking, `B` by prefixes, `R` whom
 /// it redirects to is gone, `N` none of them.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let letters = [
@@ -63,6 +63,7 @@ fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
         (settings.no_evict, 'e'),
         (settings.no_touch, 'T'),
         (settings.tracking.is_some(), 't'),
+        (settings.tracking.as_ref().is_some_and(|one| !one.prefixes.is_empty()), 'B'),
         (settings.tracking.as_ref().is_some_and(|one| one.redirect.is_some_and(|to| to.is_broken)), 'R'),
     ];
     let set: String = letters.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();

@@ -6,15 +6,21 @@ use std::time::{Duration, Instant};
 use gyre_cluster::control::Input;
 use gyre_protocol::{Args, Reply, integer};
 
-use crate::client::commands::words::{is, one_of};
+use crate::client::commands::words::{is, one_of, shown};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
 use crate::client::registry::ClientRegistry;
 use crate::client::settings::SessionSettings;
 use crate::client::tracking::{Redirect, Tracking, TrackingMode};
 
-const NO_PREFIXES: CommandError = CommandError::text(
-    "ERR BCAST and PREFIX are not supported by this version of Gyre: what the client reads is tracked",
+const ONLY_BCAST: CommandError = CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
+const NOT_WITH_BCAST: CommandError = CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
+const OTHER_BCAST: CommandError = CommandError::text(
+    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
+     different mode.",
 );
+/// Every change is compared with each.
+const PREFIXES_MAX: usize = 1_024;
+const MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track 1024 prefixes at most");
 const NOBODY: CommandError = CommandError::text("ERR The client ID you want redirect to does not exist");
 const TWO_REDIRECTS: CommandError =
     CommandError::text("ERR A client can only redirect to a single other client");
@@ -34,23 +40,26 @@ const ONLY_OPTOUT: CommandError =
 /// How often is looked whether this node hears of changes.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
-/// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [OPTIN] [OPTOUT] [NOLOOP]`. Answers once what is read then may be kept, or after the time in which other
-/// nodes should have answered.
+/// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`. Answers once what is read then may be kept,
+/// or after the time in which other nodes should have answered.
 pub async fn tracking(cx: &Context, args: &Arguments) -> Answer {
     let asked = Asked::parse(args.from(2))?;
     let is_on = asked.is_on;
     let set = cx.at_once(|cx| {
         let set = asked.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
         cx.client.note_settings(cx.settings);
-        set
+        set.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
-    set.unwrap_or(Ok(()))?;
+    let prefixes = set.transpose()?.flatten().unwrap_or_default();
     // It looks whether there is anything to ask for.
     cx.node().tell_control(Input::Tick);
     let patience = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
     let begun = Instant::now();
     while is_on && !cx.shared().copies.lock().is_informed() && begun.elapsed() < patience {
         tokio::time::sleep(LOOK_EVERY).await;
+    }
+    if cx.connection().is_some() {
+        cx.shared().copies.lock().listen(cx.reader(), prefixes);
     }
     Ok(Reply::Ok)
 }
@@ -60,6 +69,8 @@ struct Asked {
     is_on: bool,
     mode: TrackingMode,
     no_loop: bool,
+    is_broadcast: bool,
+    prefixes: Vec<Vec<u8>>,
     /// The id of the client that is told instead.
     redirect: Option<u64>,
 }
@@ -71,6 +82,8 @@ impl Asked {
             is_on: one_of(words.next().unwrap_or_default(), "on", "off")?,
             mode: TrackingMode::All,
             no_loop: false,
+            is_broadcast: false,
+            prefixes: Vec::new(),
             redirect: None,
         };
         while let Some(word) = words.next() {
@@ -89,8 +102,13 @@ impl Asked {
                     }
                     continue;
                 }
-                () if ["BCAST", "PREFIX"].iter().any(|name| is(word, name)) => {
-                    return Err(NO_PREFIXES);
+                () if is(word, "BCAST") => {
+                    asked.is_broadcast = true;
+                    continue;
+                }
+                () if is(word, "PREFIX") => {
+                    asked.prefixes.push(words.next().ok_or(CommandError::SYNTAX)?.to_vec());
+                    continue;
                 }
                 () => return Err(CommandError::SYNTAX),
             };
@@ -102,24 +120,62 @@ impl Asked {
         Ok(asked)
     }
 
+    /// All prefixes of a client that has tracked as `before` says.
+    fn prefixes(&self, before: Option<&Tracking>) -> Result<Vec<Vec<u8>>, CommandError> {
+        let known = before.map_or(&[][..], |tracking| &tracking.prefixes);
+        match () {
+            () if !self.is_on => return Ok(Vec::new()),
+            () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(ONLY_BCAST),
+            () if before.is_some() && known.is_empty() == self.is_broadcast => return Err(OTHER_BCAST),
+            () if self.is_broadcast && self.mode != TrackingMode::All => return Err(NOT_WITH_BCAST),
+            () if known.len() + self.prefixes.len() > PREFIXES_MAX => return Err(MANY_PREFIXES),
+            () => {}
+        }
+        for (index, new) in self.prefixes.iter().enumerate() {
+            let provided = self.prefixes.iter().skip(index + 1).map(|other| ("another provided", other));
+            let mut others = known.iter().map(|other| ("an existing", other)).chain(provided);
+            if let Some((which, other)) =
+                others.find(|(_, other)| other.starts_with(new) || new.starts_with(other))
+            {
+                let (new, other) = (shown(new), shown(other));
+                let rule = "Prefixes for a single client must not overlap.";
+                let text = format!("ERR Prefix '{new}' overlaps with {which} prefix '{other}'. {rule}");
+                return Err(CommandError::Text(text.into()));
+            }
+        }
+        let mut all = [known, &self.prefixes].concat();
+        all.extend((self.is_broadcast && self.prefixes.is_empty()).then(Vec::new));
+        all.sort();
+        all.dedup();
+        Ok(all)
+    }
+
     fn apply(
         self,
         settings: &mut SessionSettings,
         trackers: &Arc<()>,
         clients: &ClientRegistry,
     ) -> Result<(), CommandError> {
-        let Asked { is_on, mode, no_loop, redirect } = self;
+        let Asked { is_on, mode, no_loop, redirect, .. } = self;
         let find = |client| -> Result<Redirect, CommandError> {
             let reader = clients.get(client).and_then(|entry| entry.reader()).ok_or(NOBODY)?;
             Ok(Redirect { client, reader, is_broken: false })
         };
         let redirect = redirect.map(find).transpose()?;
+        let prefixes = self.prefixes(settings.tracking.as_ref())?;
         let before = settings.tracking.as_ref().map_or(TrackingMode::All, |tracking| tracking.mode);
         if is_on && mode != before && ![mode, before].contains(&TrackingMode::All) {
             return Err(OTHER_MODE);
         }
-        settings.tracking =
-            is_on.then(|| Tracking { mode, no_loop, redirect, caching: None, counted: Arc::clone(trackers) });
+        settings.tracking = is_on.then(|| Tracking {
+            mode,
+            prefixes,
+            no_loop,
+            redirect,
+            caching: None,
+            last_kept: None,
+            counted: Arc::clone(trackers),
+        });
         Ok(())
     }
 }
@@ -146,6 +202,7 @@ pub fn info(settings: &SessionSettings) -> Reply {
         Some(tracking) => {
             let flags = [
                 (true, "on"),
+                (!tracking.prefixes.is_empty(), "bcast"),
                 (tracking.mode == TrackingMode::OptIn, "optin"),
                 (tracking.caching == Some(true), "caching-yes"),
                 (tracking.mode == TrackingMode::OptOut, "optout"),
@@ -156,10 +213,11 @@ pub fn info(settings: &SessionSettings) -> Reply {
             flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).collect()
         }
     };
+    let prefixes = settings.tracking.iter().flat_map(|tracking| &tracking.prefixes);
     Reply::map([
         ("flags", Reply::Set(flags.into_iter().map(Reply::text).collect())),
         ("redirect", Reply::Integer(redirection(settings))),
-        ("prefixes", Reply::Array(Vec::new())),
+        ("prefixes", Reply::Array(prefixes.cloned().map(Reply::Bulk).collect())),
     ])
 }
 
@@ -200,9 +258,11 @@ mod tests {
             ("ON REDIRECT 5", "ERR The client ID you want redirect to does not exist"),
             ("ON OPTIN OPTOUT", "ERR You can't specify both OPTIN mode and OPTOUT mode"),
             (
-                "ON BCAST PREFIX a",
-                "ERR BCAST and PREFIX are not supported by this version of Gyre: what the client reads is tracked",
+                "ON BCAST PREFIX a PREFIX ab",
+                "ERR Prefix 'a' overlaps with another provided prefix 'ab'. Prefixes for a single client must not overlap.",
             ),
+            ("ON PREFIX a", "ERR PREFIX option requires BCAST mode to be enabled"),
+            ("ON BCAST OPTIN", "ERR OPTIN and OPTOUT are not compatible with BCAST"),
         ] {
             assert_eq!(text(track(&mut settings, line)), error);
         }

@@ -218,7 +218,7 @@ fn stats(text: &mut Text, cx: &Immediate<'_>) {
     let (keys, copies) = cx.shared.copies.lock().count();
     text.field("tracking_total_keys", keys);
     text.field("tracking_total_items", copies);
-    text.zeros(&["tracking_total_prefixes"]);
+    text.field("tracking_total_prefixes", cx.shared.copies.lock().count_prefixes());
     text.field("total_error_replies", metrics.errors().iter().map(|(_, count)| count).sum::<u64>());
 }
 

@@ -1,0 +1,160 @@
+//! What a node asks another for on behalf of its clients that is no [job](super::jobs): to wait in line for a key, to end scripts, to read the users.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
+use gyre_protocol::{Limits, Parsed, Parser, integer};
+use gyre_storage::{Hlc, KeyRef, Kind};
+
+use crate::client::acl::users;
+use crate::client::commands::Context;
+use crate::client::jobs::put_request;
+use crate::client::scripts;
+use crate::client::shared::Shared;
+use crate::worker::Worker;
+use crate::worker::waits::Wanted;
+
+/// So long a client is in line before it looks anew who leads the key: well below the time of a request.
+const IN_LINE_FOR: Duration = Duration::from_secs(1);
+/// And so long before it looks again if nobody does.
+const LEADERLESS: Duration = Duration::from_millis(100);
+/// Begins a request to be put in line.
+const WAIT: &[u8] = b"wait";
+/// Begins one to leave it.
+const CALL_OFF: &[u8] = b"call-off";
+/// The request to end all scripts. Whoever has ended one says so.
+const KILL: &[u8] = b"kill";
+/// The request to read the users.
+const RENEW_USERS: &[u8] = b"renew-users";
+
+/// Waits in line until `key` may have what is `wanted`, where its changes are led. Answers after a while in any case: who leads may have changed.
+pub async fn wait_for(cx: &Context, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
+    let (here, placed) = (cx.node(), KeyRef::new(db, key));
+    let leader = cx.worker().look(|core| core.leader_of(placed, cx.levels().quorums));
+    let Some(leader) = leader.filter(|leader| *leader != here.id) else {
+        return wait_here(cx.worker(), db, key, wanted, since).await;
+    };
+    let mut guest =
+        Guest { worker: cx.worker(), leader, place: (db, key), number: rand::random(), is_served: false };
+    let numbers = [guest.number, u64::from(db), wanted.kind as u64, since.0];
+    let told = tell(cx.worker(), leader, &[WAIT, key], numbers.into_iter().chain(wanted.unlike)).await;
+    guest.is_served = told.is_some();
+    if told.is_none() {
+        // It is not there, and the next one is not known yet.
+        tokio::time::sleep(LEADERLESS).await;
+    }
+}
+
+/// Somebody in line on another node.
+struct Guest<'a> {
+    worker: &'a Rc<Worker>,
+    leader: NodeId,
+    place: (u8, &'a [u8]),
+    number: u64,
+    is_served: bool,
+}
+
+impl Drop for Guest<'_> {
+    fn drop(&mut self) {
+        if !self.is_served {
+            let (worker, leader, number) = (Rc::clone(self.worker), self.leader, self.number);
+            let (db, key) = (self.place.0, self.place.1.to_vec());
+            tokio::task::spawn_local(async move {
+                tell(&worker, leader, &[CALL_OFF, &key], [number, db.into()]).await;
+            });
+        }
+    }
+}
+
+/// Tells `node` a request of `words` and `numbers`. `None`: it does not answer.
+async fn tell(
+    worker: &Rc<Worker>,
+    node: NodeId,
+    words: &[&[u8]],
+    numbers: impl IntoIterator<Item = u64>,
+) -> Option<Vec<u8>> {
+    let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
+    let words: Vec<Vec<u8>> = words.iter().map(|word| word.to_vec()).chain(numbers).collect();
+    let mut out = Vec::new();
+    put_request(&mut out, words.iter().map(Vec::as_slice));
+    match worker.ask(|core, shell, now, tag| core.run_at(shell, now, tag, node, out)).await {
+        Outcome::Told(mut answers) => answers.pop().map(|(_, answer)| answer),
+        _ => None,
+    }
+}
+
+/// Ends the scripts that run on any node. Answers whether there was one.
+pub async fn kill_everywhere(cx: &Context) -> bool {
+    let is_here = scripts::kill(&cx.shared().scripts);
+    let answers = tell_others(cx, KILL).await;
+    is_here || answers.into_iter().flatten().any(|answer| !answer.is_empty())
+}
+
+/// Has all nodes that are up go by users that have changed.
+pub async fn renew_users_everywhere(cx: &Context) {
+    // Whoever does not answer looks by itself within a second.
+    tokio::join!(users::renew(cx.worker(), cx.shared()), tell_others(cx, RENEW_USERS));
+}
+
+/// Tells all other nodes that are up `word`, and waits for their answers.
+async fn tell_others(cx: &Context, word: &[u8]) -> Vec<Option<Vec<u8>>> {
+    let (here, ring) = (cx.node(), cx.node().ring());
+    let others = ring.members().iter().copied().filter(|id| *id != here.id && here.peers.is_up(*id));
+    join_all(others.map(async |node| tell(cx.worker(), node, &[word], []).await)).await
+}
+
+async fn wait_here(worker: &Rc<Worker>, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
+    let node = worker.node();
+    let waiting = node.waits.wait(&node.store, worker.now().wall, KeyRef::new(db, key), wanted, since);
+    let _ = tokio::time::timeout(IN_LINE_FOR, waiting).await;
+}
+
+/// What a node asks another for that is no job.
+pub(super) enum Errand {
+    Wait { guest: u64, db: u8, key: Vec<u8>, wanted: Wanted, since: Hlc },
+    CallOff { guest: u64, db: u8, key: Vec<u8> },
+    Kill,
+    RenewUsers,
+}
+
+impl Errand {
+    /// What [`tell`] has put there; `None` if these bytes are nothing of the kind.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Errand> {
+        let mut parser = Parser::new();
+        let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
+        let args = parser.args(bytes);
+        let number = |index| integer(args.arg(index)).map(i64::cast_unsigned);
+        let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
+        match args.arg(0) {
+            WAIT => {
+                let wanted = Wanted { kind: Kind::of_code(byte(4)?)?, unlike: number(6) };
+                let (key, since) = (args.arg(1).to_vec(), Hlc(number(5)?));
+                Some(Errand::Wait { guest: number(2)?, db: byte(3)?, key, wanted, since })
+            }
+            CALL_OFF => Some(Errand::CallOff { guest: number(2)?, db: byte(3)?, key: args.arg(1).to_vec() }),
+            KILL => Some(Errand::Kill),
+            RENEW_USERS => Some(Errand::RenewUsers),
+            _ => None,
+        }
+    }
+
+    /// Does it. Answers what [`tell`] gives.
+    pub(super) async fn run(self, worker: &Rc<Worker>, shared: &Shared) -> Vec<u8> {
+        let waits = &worker.node().waits;
+        match self {
+            Errand::Wait { guest, db, key, wanted, since } => {
+                waits.wait_for_guest(guest, wait_here(worker, db, &key, wanted, since)).await;
+            }
+            Errand::CallOff { guest, db, key } => {
+                waits.call_off(guest, &worker.node().store, worker.now().wall, KeyRef::new(db, &key));
+            }
+            Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
+            Errand::Kill => {}
+            Errand::RenewUsers => _ = users::renew(worker, shared).await,
+        }
+        Vec::new()
+    }
+}
