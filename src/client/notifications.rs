@@ -11,7 +11,7 @@ use std::time::Duration;
 use gyre_cluster::channels::Kind;
 use gyre_collections::stream;
 use gyre_protocol::{Args, Reply, integer};
-use gyre_storage::{Cell, KeyRef, Place, Record, StorageError, Store, UnixMillis};
+use gyre_storage::{Cell, Extent, KeyRef, Place, Record, StorageError, Store, UnixMillis};
 
 use crate::client::channels;
 use crate::client::commands::Context;
@@ -216,7 +216,7 @@ fn expired(
 ) -> Result<BTreeSet<(u8, Vec<u8>)>, StorageError> {
     let mut expired = BTreeSet::new();
     for due in store.expired(now, EXPIRED_MAX)?.into_iter().filter(|due| due.expiry > since) {
-        let record = store.read(KeyRef::new(due.db, &due.key))?;
+        let record = store.read(KeyRef::new(due.db, &due.key).to(Extent::HEAD))?;
         // The key may have been written or deleted since.
         let present = match due.cell {
             Cell::Register => record.register().map(|register| register.version),

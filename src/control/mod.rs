@@ -28,7 +28,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::purge::absence::Vote;
 use gyre_cluster::repair::Trouble;
 use gyre_cluster::topology::{Plan, Step, Topology};
-use gyre_storage::{Hint, KeyRef};
+use gyre_storage::{Hint, KeyRef, Record, Store};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -291,6 +291,9 @@ impl Plane {
 
 /// Hands the record of the hint's key over to `target`.
 async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
+    if is_left_to_repair(&worker.node().store, &hint).await {
+        return worker.node().tell_control(Input::Replayed { target, hint, record: Some(Record::ABSENT) });
+    }
     let since = worker.node().store.first_missed(target.0, hint.key());
     let asked = worker.ask(|core, shell, now, tag| {
         core.replay(shell, now, tag, (target, since), hint.key());
@@ -300,6 +303,17 @@ async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
         _ => None,
     };
     worker.node().tell_control(Input::Replayed { target, hint, record });
+}
+
+/// A collection that does not fit into memory is not handed over. Its slot is marked instead: repair sends what differs, page by page.
+async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
+    if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
+        return false;
+    }
+    let (store, hint) = (Arc::clone(store), hint.clone());
+    let mark = [(hint.key().slot(), hint.missed)];
+    blocking(move || matches!(store.fits_memory(hint.key()), Ok(false)) && store.mark_slots(&mark).is_ok())
+        .await
 }
 
 /// Why `peer` is down, if it is, as far as gossip knows: for every worker.

@@ -51,7 +51,7 @@ use self::loading::Loading;
 use self::presence::Presence;
 use crate::census::Change;
 use crate::counted::Counted;
-use crate::elements::ELEMENT_BYTES;
+use crate::elements::Kind;
 use crate::key::KeyRef;
 use crate::record::{Collection, Life, Record, RecordBuilder};
 use crate::row::{Cell, Row};
@@ -364,9 +364,9 @@ impl RowCache {
         self.counting_elements(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
-    /// How many elements a collection may have that is worth being loaded.
-    pub(crate) fn loaded_max(&self) -> usize {
-        self.elements_max / 2 / ELEMENT_BYTES
+    /// How many bytes a collection may take that is worth being loaded: it has some room to grow then.
+    pub(crate) fn loaded_bytes_max(&self) -> usize {
+        self.elements_max / 4 * 3
     }
 
     /// Keeps count of the elements of all stripes while `work` changes one. If there are too many, those that were not looked at of late go.
@@ -428,7 +428,16 @@ impl Stripe {
         if matches!(row.cell, Cell::Patch | Cell::Element { .. }) {
             let before = entry.elements_bytes();
             let change = elements::merge(entry, row, counted);
-            self.elements = self.elements - before + entry.elements_bytes();
+            let after = entry.elements_bytes();
+            self.elements = self.elements - before + after;
+            // One that outgrows the whole cache goes, however busy it is, if its elements can be read by name. Should a command need
+            // all of it, it is loaded beyond this bound, and stays while it is used.
+            let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
+            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_SHARE))
+                && matches!(kind(), Some(Kind::Hash | Kind::Set | Kind::SortedSet))
+            {
+                self.remove(hash, row.key);
+            }
             return Some(change);
         }
         let before = entry.elements_bytes();

@@ -16,6 +16,8 @@ pub(crate) struct Counted {
     pub(crate) horizons: Arc<Vec<Version>>,
     /// By slot; empty if no slot has one.
     pub(crate) purge: Arc<Vec<PurgeHorizon>>,
+    /// A key with more elements is large: whoever counts does not hold them all.
+    pub(crate) large_elements: usize,
 }
 
 impl Counted {

@@ -28,7 +28,8 @@ use element::Scored;
 pub use element::{Element, score_key};
 use floors::Floor;
 pub use floors::{LIST_MIDDLE, Side, outer};
-pub use outline::OUTLINE_MAX;
+pub(crate) use outline::Outlining;
+pub use outline::{OUTLINE_MAX, Outline, Unlike};
 pub(crate) use patch::take_content;
 pub use patch::{Patch, PatchedElement};
 use sequence::{Key, Sequence};
@@ -96,6 +97,9 @@ impl Place {
     /// The place that says when a collection expires.
     pub const DEADLINE: Place = Place { kind: Kind::Head, at: 0 };
 
+    /// No place comes before this one.
+    pub const FIRST: Place = Place::DEADLINE;
+
     /// Where the element called `name` is. The hash is cryptographic, so nobody can make two names that share a place.
     pub fn named(kind: Kind, name: &[u8]) -> Place {
         let hash = blake3::hash(name);
@@ -128,7 +132,7 @@ impl Place {
 }
 
 /// Bytes of a [place](Place::put).
-pub(crate) const PLACE_BYTES: usize = 17;
+const PLACE_BYTES: usize = 17;
 
 /// When a collection expires.
 #[derive(Clone, Copy, Debug)]
@@ -273,7 +277,7 @@ impl Elements {
         if let Some(former) = former {
             self.forgotten(former);
         }
-        self.tally(&element);
+        self.tally(element.place, element.version, &element.content);
         if element.place.kind != Kind::SortedSet {
             return;
         }
@@ -296,7 +300,7 @@ impl Elements {
         if let Some(count) = self.counts.get_mut(former.place.kind as usize) {
             *count -= 1;
         }
-        self.sum = self.sum.wrapping_sub(hash_of(&former));
+        self.sum = self.sum.wrapping_sub(hash_of(former.place, former.version));
         self.bytes -= ELEMENT_BYTES + former.content.len();
         if former.place.kind == Kind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
@@ -305,13 +309,19 @@ impl Elements {
         }
     }
 
-    /// Counts `element`, which is new.
-    fn tally(&mut self, element: &Element) {
-        if let Some(count) = self.counts.get_mut(element.place.kind as usize) {
+    /// Counts an element that is new.
+    fn tally(&mut self, place: Place, version: Version, content: &[u8]) {
+        if let Some(count) = self.counts.get_mut(place.kind as usize) {
             *count += 1;
         }
-        self.sum = self.sum.wrapping_add(hash_of(element));
-        self.bytes += ELEMENT_BYTES + element.content.len();
+        self.sum = self.sum.wrapping_add(hash_of(place, version));
+        self.bytes += ELEMENT_BYTES + content.len();
+    }
+
+    /// Takes the only row of `place` into lengths and digest, and keeps nothing of it: these are a [summary](crate::read::large::Large::summary).
+    pub(crate) fn count(&mut self, place: Place, version: Version, content: Option<&[u8]>) {
+        self.note(version);
+        content.into_iter().for_each(|content| self.tally(place, version, content));
     }
 
     /// The same without all rows up to `base`. Mostly there are none.
@@ -335,7 +345,7 @@ impl Elements {
         }
         above.living = self.living.iter_from(0).filter(|element| element.version > base).cloned().collect();
         for element in self.living.iter_from(0).filter(|element| element.version > base) {
-            above.tally(element);
+            above.tally(element.place, element.version, &element.content);
         }
         above.dead = self.dead.iter_from(0).filter(|(_, version)| *version > base).copied().collect();
         above.bytes += above.dead.len() * (ELEMENT_BYTES / 2);
@@ -414,7 +424,7 @@ impl Elements {
     ///
     /// Beside others that live a deletion need not be known to all: who still has the element has another digest.
     pub fn digest(&self) -> u64 {
-        if self.living.len() == 0 && self.others == 0 {
+        if self.counts == [0; Kind::COUNT] && self.others == 0 {
             return if self.is_empty() { 0 } else { mix(mix(1, self.newest.hlc.0), self.newest.node) };
         }
         let sum = if self.others == 0 { self.sum } else { mix(self.sum, self.others.into()) };
@@ -555,8 +565,8 @@ impl Elements {
     }
 }
 
-fn hash_of(element: &Element) -> u64 {
-    mix(mix(spot_of(element.place), element.version.hlc.0), element.version.node)
+fn hash_of(place: Place, version: Version) -> u64 {
+    mix(mix(spot_of(place), version.hlc.0), version.node)
 }
 
 fn spot_of(place: Place) -> u64 {

@@ -5,7 +5,8 @@ pub(crate) mod memory;
 pub(crate) mod rocks;
 
 use crate::batch::Batch;
-use crate::encode::{VERSION_BYTES, decode_row_key};
+use crate::elements::Place;
+use crate::encode::{KIND_ELEMENT, KIND_REGISTER, VERSION_BYTES, decode_row_key};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::room::Space;
@@ -32,6 +33,10 @@ pub(crate) enum Advance {
     NextCell,
     /// Goes on behind all rows of this row's key.
     NextKey,
+    /// Goes on at this element of this row's key, which must be further on.
+    Element(Place),
+    /// Goes on behind all elements of this row's key.
+    Register,
     /// Ends.
     Stop,
 }
@@ -157,11 +162,18 @@ pub(crate) fn walk(
                 cell.extend_from_slice(key.get(..shared).unwrap_or_default());
                 leave_cell(cursor, &mut cell);
             }
-            Advance::NextKey => {
+            leap @ (Advance::NextKey | Advance::Element(_) | Advance::Register) => {
                 cell.clear();
                 cell.extend_from_slice(key.get(..decode_row_key(key)?.key_bytes).unwrap_or_default());
-                // No kind of cell is as great.
-                cell.push(0xff);
+                match leap {
+                    Advance::Element(place) => {
+                        cell.push(KIND_ELEMENT);
+                        place.put(&mut cell);
+                    }
+                    Advance::Register => cell.push(KIND_REGISTER),
+                    // No kind of cell is as great.
+                    _ => cell.push(0xff),
+                }
                 cursor.seek(&cell);
             }
         }

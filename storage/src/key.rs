@@ -22,6 +22,11 @@ pub enum Extent<'a> {
     Places(&'a [u8]),
 }
 
+impl Extent<'_> {
+    /// No element: whether the key is there, of what type, and until when.
+    pub const HEAD: Extent<'static> = Extent::Places(&[]);
+}
+
 /// A key of a database together with its place on the ring, computed once where the key enters the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyRef<'a> {

@@ -37,8 +37,8 @@ pub use batch::{Batch, ReadBack, SharedString};
 pub use census::KeyCount;
 pub use changes::{Change, Changes};
 pub use elements::{
-    CHUNK_BYTES, Clearing, Element, Elements, Kind, LIST_MIDDLE, NOBODY, OUTLINE_MAX, Patch, PatchedElement,
-    Place, RANK_SHIFT, Side, Text, outer, score_key,
+    CHUNK_BYTES, Clearing, Element, Elements, Kind, LIST_MIDDLE, NOBODY, OUTLINE_MAX, Outline, Patch,
+    PatchedElement, Place, RANK_SHIFT, Side, Text, Unlike, outer, score_key,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -56,5 +56,5 @@ pub use row::{Body, Cell, FORMED_BYTES_MAX, Form, Row};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
 pub use stats::{DamageStats, EngineStats, StoreStats};
-pub use store::{FORMAT, PurgeStep, Store, SweepPass, SweepStep, TOUCHED_MAX};
+pub use store::{ElementsPage, FORMAT, PurgeStep, Store, SweepPass, SweepStep, TOUCHED_MAX};
 pub use version::{Hlc, UnixMillis, Version};

@@ -1,14 +1,12 @@
 //! Reading one key: the newest row of each cell, and the parts of a long string, put together to a record.
 
+pub(crate) mod large;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::elements::{Kind, PLACE_BYTES, Place};
-use crate::encode::{
-    KIND_COUNTER, KIND_ELEMENT, KIND_REGISTER, KIND_SIBLINGS, RowKey, RowValue, decode_row_key,
-    decode_row_value, put_key,
-};
-use crate::engine::{Advance, Engine, Tier, Visit, Walk};
+use crate::encode::{RowKey, RowValue, decode_row_key, decode_row_value, put_key};
+use crate::engine::{Advance, Engine, Tier, Walk};
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::{Collection, CounterCell, Record, RecordBuilder, Register};
@@ -50,7 +48,7 @@ pub(crate) fn newest(
     let mut shared = Vec::with_capacity(key.key.len() + 10);
     put_key(&mut shared, key);
     let (mut found, mut is_slow) = (Found::default(), false);
-    found.cells.put_off_order();
+    found.cells.elements_mut().put_off_order();
     let walk = engine.walk_key(&shared, tier, &mut |row_key, row_value| {
         let step = found.take(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
         is_slow = found.elements > elements_max;
@@ -63,61 +61,6 @@ pub(crate) fn newest(
     Ok(Some(found))
 }
 
-/// What the engine holds of `key` at `places`, and of what kinds there are more elements. What is no newer than `horizon` is void. Long strings
-/// are left empty.
-pub(crate) fn excerpt(
-    engine: &dyn Engine,
-    key: KeyRef<'_>,
-    places: &[u8],
-    horizon: Version,
-) -> Result<Found, StorageError> {
-    let mut start = Vec::new();
-    put_key(&mut start, key);
-    let shared = start.len();
-    let mut walk = |cells: &[u8], visit: &mut Visit<'_>| {
-        start.truncate(shared);
-        start.extend_from_slice(cells);
-        engine.walk_key(&start, Tier::Disk, visit).map(drop)
-    };
-    let mut base = horizon;
-    walk(&[KIND_REGISTER], &mut |row_key, _| {
-        base = base.max(decode_row_key(row_key)?.version);
-        Ok(Advance::Stop)
-    })?;
-    let mut found = Found::default();
-    let mut take = |row_key: &[u8], row_value: &[u8]| {
-        found.take(&decode_row_key(row_key)?, &decode_row_value(row_value)?, Strings::Short)
-    };
-    for cells in [&[KIND_SIBLINGS][..], &[KIND_COUNTER], &[KIND_ELEMENT, Kind::Head as u8]] {
-        walk(cells, &mut take)?;
-    }
-    let mut rewritten = Vec::new();
-    Place::REWRITTEN.put(&mut rewritten);
-    for place in places.chunks(PLACE_BYTES).chain([&rewritten[..]]) {
-        walk(&[&[KIND_ELEMENT], place].concat(), &mut take)?;
-    }
-    let mut others = 0;
-    for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Head) {
-        walk(&[KIND_ELEMENT, kind as u8], &mut |row_key, row_value| {
-            let Cell::Element { place } = decode_row_key(row_key)?.cell else { return Ok(Advance::Stop) };
-            let (version, body) = (decode_row_key(row_key)?.version, decode_row_value(row_value)?.body);
-            let is_named = place == Place::REWRITTEN || Place::all_of(places).any(|named| named == place);
-            let is_void = version <= base || body == Body::Tombstone || found.cells.is_taken(place, version);
-            if is_named || is_void {
-                return Ok(Advance::NextCell);
-            }
-            others |= kind.bit();
-            Ok(Advance::Stop)
-        })?;
-    }
-    found.cells.see_others(others);
-    walk(&[KIND_REGISTER], &mut |row_key, row_value| {
-        found.take(&decode_row_key(row_key)?, &decode_row_value(row_value)?, Strings::Short)?;
-        Ok(Advance::Stop)
-    })?;
-    Ok(found)
-}
-
 /// What a walk over the rows of one key has found so far. The cells of actors come first; the register row, after them,
 /// completes the record, unless its string stands in the parts that follow.
 #[derive(Default)]
@@ -125,7 +68,7 @@ pub(crate) struct Found {
     cells: RecordBuilder<'static>,
     /// How many sibling cells there were.
     sibling_cells: usize,
-    /// How many elements, deleted ones included.
+    /// How many elements, deleted ones included, but for those that were [left out](large::Choice).
     elements: usize,
     long: Option<Long>,
     complete: Option<Record>,

@@ -230,30 +230,9 @@ impl Record {
     /// The same without elements that are older than `since`.
     #[must_use]
     pub fn elements_since(self, since: Hlc) -> Record {
-        self.with_rows(|_, version| version.hlc >= since)
-    }
-
-    /// The same without most elements that whoever has this [`outline`](Record::outline) has, too.
-    #[must_use]
-    pub fn unlike(self, outline: &[u64]) -> Record {
-        match self.elements().map(|elements| elements.unlike(outline)) {
-            Some(is_wanted) => self.with_rows(is_wanted),
-            None => self,
-        }
-    }
-
-    /// What another node has to know of the elements to send just those that differ: at least one sum.
-    pub fn outline(&self) -> Vec<u64> {
-        self.elements().map_or_else(|| vec![0], Elements::outline)
-    }
-
-    /// The same with just those rows of elements.
-    fn with_rows(self, is_wanted: impl Fn(Place, Version) -> bool) -> Record {
         let Some(elements) = self.elements() else { return self };
         let mut wanted = Elements::default();
-        for (place, version, content) in
-            elements.rows().filter(|(place, version, _)| is_wanted(*place, *version))
-        {
+        for (place, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
             wanted.put(place, version, content);
         }
         self.with_elements(wanted)

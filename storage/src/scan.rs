@@ -8,9 +8,11 @@ use crate::error::StorageError;
 use crate::family::Family;
 use crate::horizon::Horizons;
 use crate::key::{KeyRef, Slot};
+use crate::read::large::Large;
 use crate::read::{Found, Strings};
 use crate::record::Record;
-use crate::version::UnixMillis;
+use crate::row::Cell;
+use crate::version::{Hlc, UnixMillis, Version};
 
 /// One past the last position prefix.
 pub const PREFIX_END: u64 = 1 << 32;
@@ -27,7 +29,7 @@ pub struct ScanPage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveKey {
     pub name: Vec<u8>,
-    /// The [digest](Record::digest) of its record.
+    /// The [digest](Record::digest) of its record; of a large collection, without the elements.
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
     /// What collection it is; `None` for a string.
@@ -55,15 +57,53 @@ pub(crate) struct Limits {
 
 /// What to walk over.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Range {
+pub(crate) struct Range<'a> {
     /// Only this database; all if `None`.
     pub(crate) db: Option<u8>,
     /// First position prefix.
     pub(crate) from: u64,
     /// One past the last position prefix, at most [`PREFIX_END`].
     pub(crate) end: u64,
-    /// Whether values are wanted.
-    pub(crate) with_values: bool,
+    pub(crate) detail: Detail<'a>,
+}
+
+/// What is wanted of each key. All but the first two take bounded memory, however many elements it has.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Detail<'a> {
+    /// All of it.
+    Values,
+    /// All but its string.
+    Versions,
+    /// Its digest, and its life.
+    Digest(&'a Counted),
+    /// Its life, and one tombstone of an element up to this clock if it has any. Flushes do not count.
+    Tombstone(&'a Counted, Hlc),
+    /// Its life. That takes no time for elements either.
+    Life(&'a Counted),
+}
+
+impl Detail<'_> {
+    /// A key with more elements is read [by itself](Detail::read_large).
+    fn elements_max(self) -> usize {
+        match self {
+            Detail::Values | Detail::Versions => usize::MAX,
+            Detail::Digest(counted) | Detail::Tombstone(counted, _) | Detail::Life(counted) => {
+                counted.large_elements
+            }
+        }
+    }
+
+    fn read_large(self, engine: &dyn Engine, key: KeyRef<'_>) -> Result<Found, StorageError> {
+        let open = |horizon| Large::open(engine, key, horizon);
+        match self {
+            Detail::Values | Detail::Versions => unreachable!("no key has too many elements"),
+            Detail::Digest(counted) => open(counted.horizon(key.db))?.summary(|_, _| false),
+            Detail::Tombstone(_, until) => {
+                open(Version::ZERO)?.summary(|version, content| content.is_none() && version.hlc <= until)
+            }
+            Detail::Life(counted) => open(counted.horizon(key.db))?.excerpt(&[]),
+        }
+    }
 }
 
 /// One page of `range`: ends, on the border of a prefix, once `keys_max` keys (of any database, dead ones included)
@@ -71,7 +111,7 @@ pub(crate) struct Range {
 pub(crate) fn page(
     engine: &dyn Engine,
     horizons: &Horizons,
-    range: Range,
+    range: Range<'_>,
     keys_max: usize,
     bytes_max: usize,
 ) -> Result<ScanPage, StorageError> {
@@ -96,7 +136,7 @@ pub(crate) fn page(
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     counted: &Counted,
-    range: Range,
+    range: Range<'_>,
     limits: Limits,
     now: UnixMillis,
     page: &mut KeysPage,
@@ -129,6 +169,8 @@ pub(crate) struct Seen<'a> {
     pub(crate) sibling_cells: usize,
     /// How many elements, likewise.
     pub(crate) elements: usize,
+    /// Whether it has so many that its record has only the [`Detail`] that was wanted.
+    pub(crate) is_large: bool,
     /// How many keys were passed, wanted or not.
     pub(crate) keys: usize,
 }
@@ -137,7 +179,7 @@ pub(crate) struct Seen<'a> {
 /// prefix and gives the next one.
 pub(crate) fn each_key(
     engine: &dyn Engine,
-    range: Range,
+    range: Range<'_>,
     wanted: &dyn Fn(u8, &[u8]) -> bool,
     visit: &mut dyn FnMut(Seen<'_>) -> bool,
 ) -> Result<Option<u64>, StorageError> {
@@ -148,19 +190,18 @@ pub(crate) fn each_key(
     }
     let end_key = u32::try_from(end).ok().map(u32::to_be_bytes);
     let mut walker = Walker { range, wanted, visit, current: None, keys: 0, enough: false, next: None };
-    let mut on_row = |key: &[u8], value: &[u8]| walker.row(key, value);
-    engine.walk_range(
-        Family::Rows,
-        &from.to_be_bytes(),
-        end_key.as_ref().map(|end| &end[..]),
-        &mut on_row,
-    )?;
+    let mut start = Some(from.to_be_bytes().to_vec());
+    while let Some(from) = start {
+        let end = end_key.as_ref().map(|end| &end[..]);
+        engine.walk_range(Family::Rows, &from, end, &mut |key, value| walker.row(key, value))?;
+        start = walker.read_large(engine)?;
+    }
     walker.leave_key()?;
     Ok(walker.next)
 }
 
 struct Walker<'a> {
-    range: Range,
+    range: Range<'a>,
     wanted: &'a dyn Fn(u8, &[u8]) -> bool,
     visit: &'a mut dyn FnMut(Seen<'_>) -> bool,
     current: Option<Current>,
@@ -177,6 +218,7 @@ struct Current {
     db: u8,
     key_at: usize,
     found: Option<Found>,
+    is_large: bool,
 }
 
 impl Walker<'_> {
@@ -191,12 +233,30 @@ impl Walker<'_> {
             }
             self.enter_key(&parts, row_key);
         }
-        let strings = if self.range.with_values { Strings::All } else { Strings::None };
+        let strings = if matches!(self.range.detail, Detail::Values) { Strings::All } else { Strings::None };
         match self.current.as_mut().and_then(|current| current.found.as_mut()) {
-            Some(found) => found.take(&parts, &decode_row_value(row_value)?, strings),
-            None if parts.part.is_some() => Ok(Advance::NextKey),
+            Some(found) => {
+                let step = found.take(&parts, &decode_row_value(row_value)?, strings)?;
+                Ok(if found.elements() > self.range.detail.elements_max() { Advance::Stop } else { step })
+            }
+            None if parts.part.is_some() || matches!(parts.cell, Cell::Element { .. }) => {
+                Ok(Advance::NextKey)
+            }
             None => Ok(Advance::NextCell),
         }
+    }
+
+    /// If the walk has stopped at a key with many elements, reads that. Answers where the walk goes on then.
+    fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
+        let detail = self.range.detail;
+        let has_many = |found: &Found| found.elements() > detail.elements_max();
+        let is_unread =
+            |current: &&mut Current| !current.is_large && current.found.as_ref().is_some_and(has_many);
+        let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
+        let key = KeyRef::new(current.db, current.shared.get(current.key_at..).unwrap_or_default());
+        (current.found, current.is_large) = (Some(detail.read_large(engine, key)?), true);
+        // No kind of cell is as great.
+        Ok(Some([&current.shared[..], &[0xff]].concat()))
     }
 
     fn enter_key(&mut self, parts: &RowKey<'_>, row_key: &[u8]) {
@@ -210,6 +270,7 @@ impl Walker<'_> {
             db: parts.db,
             key_at: parts.key_bytes - parts.key.len(),
             found: wanted.then(Found::default),
+            is_large: false,
         });
     }
 
@@ -223,7 +284,14 @@ impl Walker<'_> {
         let elements = current.found.as_ref().map_or(0, Found::elements);
         let found = current.found.take().map(|found| (current.db, key, found.into_record()));
         let slot = KeyRef::at(current.db, key, u64::from(current.prefix) << 32).slot();
-        if !(self.visit)(Seen { slot, found, sibling_cells, elements, keys: self.keys }) {
+        if !(self.visit)(Seen {
+            slot,
+            found,
+            sibling_cells,
+            elements,
+            is_large: current.is_large,
+            keys: self.keys,
+        }) {
             self.enough = true;
         }
         Ok(())

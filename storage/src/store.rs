@@ -1,6 +1,6 @@
 //! The store: one engine, the cache of newest rows before it, horizons, documents, and what happens on a bad disk.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -26,7 +26,7 @@ use crate::purge::PurgeHorizons;
 use crate::read::{self, Strings};
 use crate::record::Record;
 use crate::room::{DiskStats, Room};
-use crate::scan::{self, KeysPage, Limits, Range, ScanPage};
+use crate::scan::{self, Detail, KeysPage, Limits, Range, ScanPage};
 use crate::slots::SlotRun;
 use crate::stats::StoreStats;
 use crate::tree::{PrefixRange, Tree};
@@ -37,6 +37,7 @@ mod count;
 mod documents;
 mod format;
 mod hints;
+mod large;
 mod mend;
 mod purge;
 mod sweep;
@@ -46,14 +47,12 @@ use documents::META_CLOCK_MARK;
 
 pub use crate::cache::TOUCHED_MAX;
 pub use format::FORMAT;
+pub use large::ElementsPage;
 pub use purge::PurgeStep;
 pub use sweep::{SweepPass, SweepStep};
 
 /// How many keys a page of [`Store::live_keys`] may pass: some milliseconds of work.
 const PASSED_KEYS_MAX: usize = 1 << 14;
-
-/// So many keys with large collections are remembered.
-const LARGE_KEYS_MAX: usize = 10_000;
 
 const META_HORIZONS: &str = "storage.horizons";
 
@@ -92,9 +91,10 @@ pub struct Store {
     /// As in [`StoreOptions`].
     large_elements: usize,
     /// Keys that were found to have large collections which were not in memory, by their hashes: none is looked through twice.
-    large: Mutex<HashSet<u64>>,
-    /// Held by who loads one. The last that was too large to be kept, by its hash.
-    loading: Mutex<Option<u64>>,
+    /// Of those that do not fit there, the version of the register that they had then.
+    large: Mutex<HashMap<u64, Option<Version>>>,
+    /// Held by who loads one.
+    loading: Mutex<()>,
 }
 
 impl Store {
@@ -258,7 +258,7 @@ impl Store {
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_ready(key, true)? {
             Some(record) => Ok(record),
-            None => Ok(self.load(key, &mut self.loading.lock(), usize::MAX)?.unwrap_or_default()),
+            None => Ok(self.load(key, &self.loading.lock(), usize::MAX)?.unwrap_or_default()),
         }
     }
 
@@ -271,51 +271,6 @@ impl Store {
     /// As [`Store::read`], for whoever wants to know versions, as for a digest: a long string is left empty. May touch the disk.
     pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         self.read_ready(key, false)?.map_or_else(|| self.read(key), Ok)
-    }
-
-    /// Has the collection of `key` in memory from now on, unless there is no room for it, or another one is being loaded. May take seconds.
-    pub fn warm(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
-        let Some(mut loading) = self.loading.try_lock().filter(|too_large| **too_large != Some(key.hash64()))
-        else {
-            return Ok(());
-        };
-        self.load(key, &mut loading, self.cache.loaded_max()).map(drop)
-    }
-
-    /// Loads a large collection; `None` if it has more than `elements_max` elements. One at a time: it may take much memory.
-    fn load(
-        &self,
-        key: KeyRef<'_>,
-        too_large: &mut Option<u64>,
-        elements_max: usize,
-    ) -> Result<Option<Record>, StorageError> {
-        if let Lookup::Hit(_) = self.cache.get(key) {
-            // Somebody else was faster.
-            return self.read_tier(key, Tier::Disk, Strings::All);
-        }
-        self.cache.begin_loading(key);
-        let found = read::newest(self.engine.as_ref(), key, Tier::Past, Strings::All, elements_max);
-        let found = found.and_then(|found| self.incomplete.check(iter::once(key.slot())).map(|()| found));
-        let Ok(Some(found)) = found else {
-            self.cache.cancel_loading(key.hash64());
-            if let Ok(None) = found {
-                *too_large = Some(key.hash64());
-            }
-            return found.map(|_| None);
-        };
-        let record = found.into_record().without_old_elements(self.horizons.of(key.db));
-        let record = self.cache.end_loading(key, record);
-        // If it is not kept it may be small by then.
-        self.large.lock().remove(&key.hash64());
-        Ok(Some(self.shown(key, record)))
-    }
-
-    fn note_large(&self, key: KeyRef<'_>) {
-        let mut large = self.large.lock();
-        if large.len() >= LARGE_KEYS_MAX {
-            large.clear();
-        }
-        large.insert(key.hash64());
     }
 
     /// `record` of `key` as readers see it.
@@ -338,7 +293,7 @@ impl Store {
             (Lookup::Miss(_), Extent::Places(_)) if tier == Tier::Memory => return Ok(None),
             (Lookup::Miss(_), Extent::Places(places)) => {
                 let horizon = self.horizons.of(key.db);
-                let found = read::excerpt(self.engine.as_ref(), key, places, horizon)?;
+                let found = self.open_large(key)?.excerpt(places)?;
                 if found.is_cut() {
                     // The string counts, and whoever lacks it is sent it.
                     return Ok(Some(self.read(key.to(Extent::Whole))?.excerpt(key.extent)));
@@ -346,12 +301,12 @@ impl Store {
                 self.incomplete.check(iter::once(key.slot()))?;
                 found.into_record().without_old_elements(horizon)
             }
-            (Lookup::Miss(_), _) if self.large.lock().contains(&key.hash64()) => return Ok(None),
+            (Lookup::Miss(_), _) if self.large.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
                 let engine = self.engine.as_ref();
                 let Some(found) = read::newest(engine, key, tier, strings, self.large_elements)? else {
                     if tier == Tier::Disk {
-                        self.note_large(key);
+                        self.note_large(key, None);
                     }
                     return Ok(None);
                 };
@@ -390,7 +345,8 @@ impl Store {
         bytes_max: usize,
         with_values: bool,
     ) -> Result<ScanPage, StorageError> {
-        let range = Range { db, from, end, with_values };
+        let range =
+            Range { db, from, end, detail: if with_values { Detail::Values } else { Detail::Versions } };
         let page = scan::page(self.engine.as_ref(), &self.horizons, range, keys_max, bytes_max)?;
         self.check_complete(from, page.next.unwrap_or(end))?;
         Ok(page)
@@ -415,7 +371,12 @@ impl Store {
         let (counted, mut left) = (self.counted(), SlotRun::touching(PrefixRange { from, end }));
         while let Some(run) = left.and_then(|left| self.census.first_alive(db, left, now)) {
             let PrefixRange { from: first, end: last } = run.prefixes();
-            let range = Range { db: Some(db), from: from.max(first), end: end.min(last), with_values: false };
+            let range = Range {
+                db: Some(db),
+                from: from.max(first),
+                end: end.min(last),
+                detail: Detail::Life(&counted),
+            };
             let engine = self.engine.as_ref();
             limits = scan::live_keys(engine, &counted, range, limits, now, &mut page)?;
             if page.next.is_some() {

@@ -5,7 +5,9 @@ use std::mem;
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
 
-use super::work::{KEYS_MAX, KeyEntry, LISTS_MAX, PARTS_MAX, PageEnd, SPLITS_MAX, Split, Want, parts_of};
+use super::work::{
+    KEYS_MAX, KeyEntry, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split, Want, parts_of,
+};
 
 /// Up to so many keys are listed rather than compared by further sums: a list entry costs as much as three sums.
 const LIST_KEYS: u64 = 8;
@@ -94,7 +96,7 @@ pub(super) struct Difference {
     pub(super) pull: Vec<Want>,
     pub(super) push: Vec<Want>,
     /// Large collections, one by one, of which each side is sent what differs.
-    pub(super) large: Vec<Want>,
+    pub(super) large: Vec<LargeKey>,
 }
 
 /// Compares what both sides list of `ranges`: lists ascending by hash.
@@ -108,7 +110,7 @@ pub(super) fn difference(
         let Hashes { pull, push, large } = of_lists(mine, theirs);
         difference.pull.extend((!pull.is_empty()).then_some(Want::whole(range, pull)));
         difference.push.extend((!push.is_empty()).then_some(Want::whole(range, push)));
-        difference.large.extend(large.into_iter().map(|hash| Want::whole(range, vec![hash])));
+        difference.large.extend(large.into_iter().map(|hash| LargeKey { range, hash }));
     }
     difference
 }
@@ -129,11 +131,11 @@ fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
         match (mine.peek(), theirs.peek()) {
             (None, None) => return hashes,
             (Some(own), other) if other.is_none_or(|other| own.hash < other.hash) => {
-                hashes.push.push(own.hash);
+                if own.is_large { &mut hashes.large } else { &mut hashes.push }.push(own.hash);
                 mine.next();
             }
             (own, Some(other)) if own.is_none_or(|own| other.hash < own.hash) => {
-                hashes.pull.push(other.hash);
+                if other.is_large { &mut hashes.large } else { &mut hashes.pull }.push(other.hash);
                 theirs.next();
             }
             (own, other) => {

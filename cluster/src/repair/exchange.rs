@@ -10,14 +10,16 @@
 //! next portion.
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
-use gyre_storage::{Hlc, Slot, SlotRun, SlotSet};
+use gyre_storage::{Hlc, Outline, Place, Slot, SlotRun, SlotSet};
 
 use super::compare::{Batch, Task, batches, cut, difference, task};
 use super::message::Refusal;
 use super::pace::Pace;
 use super::transfer::{Transfers, rest_of};
 use super::turns::{BLOCK_SLOTS, Turns};
-use super::work::{Answer, Entry, KEYS_MAX, KeyEntry, Split, Want, Work, keys_of, rows_of};
+use super::work::{
+    Answer, Entry, KEYS_MAX, KeyEntry, LargeKey, Split, Want, WantElements, Work, keys_of, rows_of,
+};
 use crate::time::MonoMicros;
 
 /// Slots of the first portion; any is of one block.
@@ -109,11 +111,12 @@ enum Awaited {
         ranges: Vec<PrefixRange>,
         theirs: Vec<Vec<KeyEntry>>,
     },
-    /// Whoever is to be sent what it lacks of a large collection says what it has.
-    Outline {
-        want: Want,
-        is_pull: bool,
+    /// Both sides say what they have of a large collection.
+    Outlines {
+        key: LargeKey,
+        first: Option<Outline>,
     },
+    Elements(WantElements),
     Fetch {
         wants: Vec<Want>,
         is_last: bool,
@@ -143,8 +146,10 @@ struct Portion {
     todo: Vec<Batch>,
     pulls: Transfers,
     pushes: Transfers,
-    /// Large collections that differ, and whether this side is to be sent what it lacks. The last is next.
-    large: Vec<(Want, bool)>,
+    /// Large collections that differ. The last is next.
+    large: Vec<LargeKey>,
+    /// What is left to send of the one at hand, and whether to this side.
+    elements: Vec<(WantElements, bool)>,
     keys: u64,
 }
 
@@ -239,12 +244,16 @@ impl Exchange {
             self.step = Awaited::Load { wants, is_last };
             return Next::Ask { here, there: None };
         }
-        if let Some((want, is_pull)) = portion.large.pop() {
+        if let Some((want, is_pull)) = portion.elements.pop() {
             pace.pay_records(1);
-            let work = Some(Work::Outline(want.clone()));
-            self.step = Awaited::Outline { want, is_pull };
-            let (here, there) = if is_pull { (work, None) } else { (None, work) };
+            let work = Some(Work::Elements(want.clone()));
+            self.step = Awaited::Elements(want);
+            let (here, there) = if is_pull { (None, work) } else { (work, None) };
             return Next::Ask { here, there };
+        }
+        if let Some(key) = portion.large.pop() {
+            self.step = Awaited::Outlines { key, first: None };
+            return Next::Ask { here: Some(Work::Outline(key)), there: Some(Work::Outline(key)) };
         }
         match portion.todo.pop() {
             Some(Batch::Split(splits)) => self.compare(splits, pace),
@@ -262,7 +271,8 @@ impl Exchange {
         let whole = |run: SlotRun| Task::Split(Split { range: run.prefixes(), parts: 1 });
         let todo = batches(slots.runs().into_iter().map(whole));
         let (pulls, pushes) = (Transfers::default(), Transfers::default());
-        Some(Portion { slots, clock, peer_clock: None, todo, pulls, pushes, large: Vec::new(), keys: 0 })
+        let (large, elements) = (Vec::new(), Vec::new());
+        Some(Portion { slots, clock, peer_clock: None, todo, pulls, pushes, large, elements, keys: 0 })
     }
 
     fn compare(&mut self, splits: Vec<Split>, pace: &mut Pace) -> Next {
@@ -322,25 +332,19 @@ impl Exchange {
                 self.step = Awaited::ListAgain { ranges: covered, theirs: lists };
                 Ok(Some(Next::Ask { here, there: None }))
             }
-            (Awaited::Outline { want, is_pull: false }, Answer::Outline(outline)) => {
-                let wants = vec![Want { outline, ..want }];
-                let here = Some(Work::Fetch(wants.clone()));
-                self.step = Awaited::Load { wants, is_last: true };
-                Ok(Some(Next::Ask { here, there: None }))
+            (Awaited::Outlines { key, first }, Answer::Outline(outline)) => {
+                self.take_outline(key, first, outline, false);
+                Ok(None)
+            }
+            (Awaited::Elements(want), Answer::Elements { entry, next }) => {
+                self.put_back_elements(want, next, true)?;
+                self.store(Vec::from_iter(entry), true)
             }
             (Awaited::Fetch { wants, is_last }, Answer::Records { entries, next }) => {
-                let Some(portion) = &mut self.portion else { return Ok(None) };
-                portion.pulls.put_back(rest_of(&wants, next, &entries), is_last);
-                if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
-                    return Err(Trouble::Misbehaved);
+                if let Some(portion) = &mut self.portion {
+                    portion.pulls.put_back(rest_of(&wants, next, &entries), is_last);
                 }
-                if entries.is_empty() {
-                    return Ok(None);
-                }
-                self.moved.rows_pulled += rows_of(&entries);
-                let here = Some(Work::Merge(entries.clone()));
-                self.step = Awaited::Store { entries, is_last };
-                Ok(Some(Next::Ask { here, there: None }))
+                self.store(entries, is_last)
             }
             (Awaited::Send { wants, is_last }, Answer::Merged(surplus)) => {
                 if let (Some(portion), false) = (&mut self.portion, is_last) {
@@ -377,11 +381,13 @@ impl Exchange {
                 }
                 Ok(None)
             }
-            (Awaited::Outline { want, is_pull: true }, Answer::Outline(outline)) => {
-                let wants = vec![Want { outline, ..want }];
-                let there = Some(Work::Fetch(wants.clone()));
-                self.step = Awaited::Fetch { wants, is_last: true };
-                Ok(Some(Next::Ask { here: None, there }))
+            (Awaited::Outlines { key, first }, Answer::Outline(outline)) => {
+                self.take_outline(key, first, outline, true);
+                Ok(None)
+            }
+            (Awaited::Elements(want), Answer::Elements { entry, next }) => {
+                self.put_back_elements(want, next, false)?;
+                Ok(self.send(Vec::from_iter(entry), true))
             }
             (Awaited::Store { entries, is_last }, Answer::Merged(surplus)) => {
                 if let (Some(portion), false) = (&mut self.portion, is_last) {
@@ -394,15 +400,58 @@ impl Exchange {
                 if let Some(portion) = &mut self.portion {
                     portion.pushes.put_back(rest_of(&wants, next, &entries), is_last);
                 }
-                if entries.is_empty() {
-                    return Ok(None);
-                }
-                self.moved.rows_pushed += rows_of(&entries);
-                self.step = Awaited::Send { wants: entries.iter().map(Entry::want).collect(), is_last };
-                Ok(Some(Next::Ask { here: None, there: Some(Work::Merge(entries)) }))
+                Ok(self.send(entries, is_last))
             }
             _ => Err(Trouble::Misbehaved),
         }
+    }
+
+    /// Has this side take in what the peer has sent.
+    fn store(&mut self, entries: Vec<Entry>, is_last: bool) -> Result<Option<Next>, Trouble> {
+        let Some(portion) = self.portion.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
+        if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
+            return Err(Trouble::Misbehaved);
+        }
+        self.moved.rows_pulled += rows_of(&entries);
+        let here = Some(Work::Merge(entries.clone()));
+        self.step = Awaited::Store { entries, is_last };
+        Ok(Some(Next::Ask { here, there: None }))
+    }
+
+    /// Has the peer take in what this side has read.
+    fn send(&mut self, entries: Vec<Entry>, is_last: bool) -> Option<Next> {
+        if entries.is_empty() {
+            return None;
+        }
+        self.moved.rows_pushed += rows_of(&entries);
+        self.step = Awaited::Send { wants: entries.iter().map(Entry::want).collect(), is_last };
+        Some(Next::Ask { here: None, there: Some(Work::Merge(entries)) })
+    }
+
+    /// One side has said what it has of `key`; the other one, too, if that was `first`.
+    fn take_outline(&mut self, key: LargeKey, first: Option<Outline>, outline: Outline, is_mine: bool) {
+        let (Some(first), Some(portion)) = (first, &mut self.portion) else {
+            return self.step = Awaited::Outlines { key, first: Some(outline) };
+        };
+        // Who has less sends first: afterwards it would send back all that it has got.
+        let has_less = (outline.0.len() < first.0.len()) == is_mine;
+        let want = WantElements { key, unlike: first.unlike(&outline), from: Place::FIRST };
+        portion.elements = vec![(want.clone(), has_less), (want, !has_less)];
+    }
+
+    /// Elements that a page had no room for are sent next.
+    fn put_back_elements(
+        &mut self,
+        want: WantElements,
+        next: Option<Place>,
+        is_pull: bool,
+    ) -> Result<(), Trouble> {
+        match (next, &mut self.portion) {
+            (Some(from), _) if from <= want.from => return Err(Trouble::Misbehaved),
+            (Some(from), Some(portion)) => portion.elements.push((WantElements { from, ..want }, is_pull)),
+            _ => {}
+        }
+        Ok(())
     }
 
     fn take_sums(
@@ -438,8 +487,7 @@ impl Exchange {
         if let Some(portion) = &mut self.portion {
             portion.pulls.add(difference.pull);
             portion.pushes.add(difference.push);
-            let both_ways = |want: Want| [(want.clone(), false), (want, true)];
-            portion.large.extend(difference.large.into_iter().flat_map(both_ways));
+            portion.large.extend(difference.large);
         }
     }
 

@@ -7,7 +7,8 @@
 //!             3 fetch    count u16 × want
 //!             4 merge    count u16 × entry
 //!             5 mark     count u16 × { slot u16 | clock u64 }
-//!             6 outline  want
+//!             6 outline  range | hash u64
+//!             7 elements range | hash u64 | buckets u16 | count u16 × bucket u16 | element
 //! answer    2 | id varint | session u64 | clock u64 | answer
 //!   answer    1 sums     count u16 × { keys varint | sum u64, if there are keys }
 //!             2 keys     place | count u16 × { count u16 × { hash u64 | digest u64 | version | is large u8 } }
@@ -15,23 +16,24 @@
 //!             4 merged   count u16 × u16
 //!             5 marked
 //!             6 outline  count u16 × sum u64
+//!             7 elements (0 ∣ 1 | element) | count u16 × entry, one at most
 //! refused   3 | id varint | reason u8
 //! verified  4 | session u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
 //! wanted    5 | count u16 × { first slot u16 | last slot u16 }
 //! compare   6 | count u16 × { first slot u16 | last slot u16 }
 //! ```
 //! A range is the varint of the gap from the end of the range before it in the message (modulo 2^32, the first from 0)
-//! and the varint of its length; a want is a range | count u16 × hash u64 | count u16 × sum u64; a place is 0, or 1 | index u16 | prefix varint; an entry is its database, and length
+//! and the varint of its length; a want is a range | count u16 × hash u64; an element is its kind u8 | u128 BE; a place is 0, or 1 | index u16 | prefix varint; an entry is its database, and length
 //! varint and bytes of key and record. Varints are in LEB128, fixed integers little-endian.
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
-use gyre_storage::{Hlc, OUTLINE_MAX, PREFIX_END, Record, Slot, SlotRun, Version};
+use gyre_storage::{Hlc, OUTLINE_MAX, Outline, PREFIX_END, Place, Record, Slot, SlotRun, Unlike, Version};
 
 use super::work::{
-    Answer, Entry, KEYS_BELIEVED_MAX, KeyEntry, LISTS_MAX, MARKS_MAX, PARTS_MAX, PageEnd, RECORDS_MAX,
-    SPLITS_MAX, Split, Want, Work,
+    Answer, Entry, KEYS_BELIEVED_MAX, KeyEntry, LISTS_MAX, LargeKey, MARKS_MAX, PARTS_MAX, PageEnd,
+    RECORDS_MAX, SPLITS_MAX, Split, Want, WantElements, Work,
 };
-use crate::wire::{Malformed, Reader, put_count, put_varint};
+use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
 /// Runs of slots in one message: no two neighbours of the 16,384 stand alone.
 const RUNS_MAX: usize = 8_192;
@@ -192,9 +194,17 @@ fn put_work(out: &mut Vec<u8>, work: &Work) {
             put_count(out, wants.len());
             wants.iter().for_each(|want| put_want(out, &mut ranges, want));
         }
-        Work::Outline(want) => {
+        Work::Outline(key) => {
             out.push(6);
-            put_want(out, &mut ranges, want);
+            put_large(out, *key);
+        }
+        Work::Elements(WantElements { key, unlike, from }) => {
+            out.push(7);
+            put_large(out, *key);
+            out.extend_from_slice(&unlike.buckets.to_le_bytes());
+            put_count(out, unlike.differing.len());
+            unlike.differing.iter().for_each(|bucket| out.extend_from_slice(&bucket.to_le_bytes()));
+            from.put(out);
         }
         Work::Merge(entries) => {
             out.push(4);
@@ -225,15 +235,32 @@ fn take_work(reader: &mut Reader<'_>) -> Result<Work, Malformed> {
         }
         4 => Work::Merge(reader.list(RECORDS_MAX, take_entry)?),
         5 => Work::Mark(reader.list(MARKS_MAX, |reader| Ok((reader.u16()?, Hlc(reader.u64()?))))?),
-        6 => Work::Outline(take_want(reader, &mut ranges, &mut 1)?),
+        6 => Work::Outline(take_large(reader)?),
+        7 => Work::Elements(WantElements {
+            key: take_large(reader)?,
+            unlike: Unlike { buckets: reader.u16()?, differing: reader.list(OUTLINE_MAX, Reader::u16)? },
+            from: take_element(reader)?,
+        }),
         _ => return Err(Malformed),
     })
+}
+
+fn put_large(out: &mut Vec<u8>, key: LargeKey) {
+    Ranges::default().put(out, key.range);
+    put_u64(out, key.hash);
+}
+
+fn take_large(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
+    Ok(LargeKey { range: Ranges::default().take(reader)?, hash: reader.u64()? })
+}
+
+fn take_element(reader: &mut Reader<'_>) -> Result<Place, Malformed> {
+    Place::all_of(&reader.array::<17>()?).next().ok_or(Malformed)
 }
 
 fn put_want(out: &mut Vec<u8>, ranges: &mut Ranges, want: &Want) {
     ranges.put(out, want.range);
     put_numbers(out, &want.hashes);
-    put_numbers(out, &want.outline);
 }
 
 fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -246,8 +273,7 @@ fn take_want(reader: &mut Reader<'_>, ranges: &mut Ranges, left: &mut usize) -> 
     let range = ranges.take(reader)?;
     let hashes = reader.list(*left, Reader::u64)?;
     *left -= hashes.len();
-    let outline = reader.list(OUTLINE_MAX, Reader::u64)?;
-    if hashes.is_sorted_by(|a, b| a < b) { Ok(Want { range, hashes, outline }) } else { Err(Malformed) }
+    if hashes.is_sorted_by(|a, b| a < b) { Ok(Want { range, hashes }) } else { Err(Malformed) }
 }
 
 fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
@@ -288,7 +314,12 @@ fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
             surplus.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
         }
         Answer::Marked => out.push(5),
-        Answer::Outline(sums) => {
+        Answer::Elements { entry, next } => {
+            out.push(7);
+            put_option(out, *next, |out, next| next.put(out));
+            put_entries(out, entry.as_slice());
+        }
+        Answer::Outline(Outline(sums)) => {
             out.push(6);
             put_numbers(out, sums);
         }
@@ -318,7 +349,10 @@ fn take_answer(reader: &mut Reader<'_>) -> Result<Answer, Malformed> {
         3 => Answer::Records { next: take_place(reader)?, entries: reader.list(RECORDS_MAX, take_entry)? },
         4 => Answer::Merged(reader.list(RECORDS_MAX, Reader::u16)?),
         5 => Answer::Marked,
-        6 => Answer::Outline(reader.list(OUTLINE_MAX, Reader::u64)?),
+        6 => Answer::Outline(Outline(reader.list(OUTLINE_MAX, Reader::u64)?)),
+        7 => {
+            Answer::Elements { next: reader.option(take_element)?, entry: reader.list(1, take_entry)?.pop() }
+        }
         _ => return Err(Malformed),
     })
 }

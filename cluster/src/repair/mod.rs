@@ -49,7 +49,7 @@ pub use message::{Refusal, RepairMessage};
 pub use replica::ReplicaStore;
 pub use status::{PairState, PairStatus, RepairStatus, Totals};
 pub use verified::{Verified, VerifiedSlot};
-pub use work::{Answer, Entry, KeyEntry, PageEnd, Split, Want, Work};
+pub use work::{Answer, Entry, KeyEntry, LargeKey, PageEnd, Split, Want, WantElements, Work};
 
 use crate::node::NodeId;
 use crate::ring::Ring;

@@ -76,7 +76,7 @@ impl Repair {
             Work::Merge(_) | Work::Mark(_) => {
                 self.ring.contains(from) && work.lies_within(|run| self.own.contains_run(run))
             }
-            Work::Sums(_) | Work::Keys(_) | Work::Outline(_) | Work::Fetch(_) => {
+            Work::Sums(_) | Work::Keys(_) | Work::Outline(_) | Work::Elements(_) | Work::Fetch(_) => {
                 let pair = self.pairs.get(&from);
                 pair.is_some_and(|pair| work.lies_within(|run| pair.shared.contains_run(run)))
             }

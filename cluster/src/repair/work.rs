@@ -2,7 +2,10 @@
 //! does it for itself and asks the same of its peer.
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeSum};
-use gyre_storage::{Hlc, KeyRef, Record, Row, SLOTS, Slot, SlotRun, StorageError, Version};
+use gyre_storage::{
+    ElementsPage, Extent, Hlc, KeyRef, Outline, Place, Record, Row, SLOTS, Slot, SlotRun, StorageError,
+    Store, Unlike, Version,
+};
 
 use super::replica::ReplicaStore;
 
@@ -22,6 +25,8 @@ pub(super) const RECORDS_MAX: usize = 256;
 pub(super) const MARKS_MAX: usize = 1_024;
 /// Bytes of records in one step, about: one longer record goes by itself.
 pub(super) const BYTES_MAX: usize = 256 << 10;
+/// Bytes that the elements of one step take in memory, about.
+const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
 /// A range, cut into equal parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,15 +84,30 @@ pub struct Want {
     /// Where they are.
     pub range: PrefixRange,
     pub hashes: Vec<u64>,
-    /// The [outline](Record::outline) of what the asker has of them, if just what is unlike that is wanted; else empty.
-    pub outline: Vec<u64>,
 }
 
 impl Want {
     /// Wants all of these.
     pub(super) fn whole(range: PrefixRange, hashes: Vec<u64>) -> Want {
-        Want { range, hashes, outline: Vec::new() }
+        Want { range, hashes }
     }
+}
+
+/// A key with a large collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LargeKey {
+    /// Where it is.
+    pub range: PrefixRange,
+    pub hash: u64,
+}
+
+/// Elements wanted of a large collection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WantElements {
+    pub key: LargeKey,
+    pub unlike: Unlike,
+    /// Those before have been sent.
+    pub from: Place,
 }
 
 /// A key with its record.
@@ -125,7 +145,9 @@ pub enum Work {
     /// The keys of these ranges, up to a bounded number.
     Keys(Vec<PrefixRange>),
     /// The outline of a large collection.
-    Outline(Want),
+    Outline(LargeKey),
+    /// Elements of one, up to a bounded number of bytes.
+    Elements(WantElements),
     /// The records of these keys, up to a bounded number of bytes.
     Fetch(Vec<Want>),
     /// Take these records in, and say of which keys this side has more.
@@ -146,8 +168,14 @@ pub enum Answer {
         /// Where they end.
         next: Option<PageEnd>,
     },
-    /// As [`Record::outline`] has it.
-    Outline(Vec<u64>),
+    Outline(Outline),
+    /// A page of elements.
+    Elements {
+        /// `None`: there is no such key.
+        entry: Option<Entry>,
+        /// Where the next one begins.
+        next: Option<Place>,
+    },
     /// Records, and how far they go if not to the end.
     Records {
         /// By range, then by prefix.
@@ -169,14 +197,12 @@ impl Work {
                 let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
                 store.sums(&parts).map(Answer::Sums)
             }
-            Work::Keys(ranges) => keys(store, ranges),
-            Work::Outline(want) => {
-                let found = store.records_of(want.range, &want.hashes, BYTES_MAX)?.entries.pop();
-                Ok(Answer::Outline(found.map_or(Record::ABSENT, |(.., record)| record).outline()))
-            }
-            Work::Fetch(wants) => fetch(store, wants),
+            Work::Keys(ranges) => keys(store.held(), ranges),
+            Work::Outline(key) => outline(store.held(), *key).map(Answer::Outline),
+            Work::Elements(want) => elements(store.held(), want),
+            Work::Fetch(wants) => fetch(store.held(), wants),
             Work::Merge(entries) => merge(store, entries).map(Answer::Merged),
-            Work::Mark(marks) => store.mark(marks).map(|()| Answer::Marked),
+            Work::Mark(marks) => store.held().mark_slots(marks).map(|()| Answer::Marked),
         }
     }
 
@@ -186,7 +212,7 @@ impl Work {
         match self {
             Work::Sums(splits) => splits.iter().all(|split| is_within(split.range)),
             Work::Keys(ranges) => ranges.iter().all(|&range| is_within(range)),
-            Work::Outline(want) => is_within(want.range),
+            Work::Outline(key) | Work::Elements(WantElements { key, .. }) => is_within(key.range),
             Work::Fetch(wants) => wants.iter().all(|want| is_within(want.range)),
             Work::Merge(entries) => entries.iter().all(|entry| may(one(entry.key().slot()))),
             Work::Mark(marks) => marks.iter().all(|&(slot, _)| slot < SLOTS && may(one(slot))),
@@ -196,7 +222,7 @@ impl Work {
     /// Records that are sent or stored for it.
     pub(super) fn records(&self) -> usize {
         match self {
-            Work::Outline(_) => 1,
+            Work::Outline(_) | Work::Elements(_) => 1,
             Work::Fetch(wants) => keys_of(wants),
             Work::Merge(entries) => entries.len(),
             _ => 0,
@@ -217,7 +243,7 @@ fn one(slot: Slot) -> SlotRun {
     SlotRun { first: slot, last: slot }
 }
 
-fn keys(store: &impl ReplicaStore, ranges: &[PrefixRange]) -> Result<Answer, StorageError> {
+fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<Answer, StorageError> {
     let (mut lists, mut left) = (Vec::new(), KEYS_MAX);
     for (index, &range) in (0..).zip(ranges) {
         if left == 0 {
@@ -237,17 +263,28 @@ fn keys(store: &impl ReplicaStore, ranges: &[PrefixRange]) -> Result<Answer, Sto
     Ok(Answer::Keys { lists, next: None })
 }
 
-fn fetch(store: &impl ReplicaStore, wants: &[Want]) -> Result<Answer, StorageError> {
+fn outline(store: &Store, LargeKey { range, hash }: LargeKey) -> Result<Outline, StorageError> {
+    let name = store.name_of(range, hash)?;
+    name.map_or(Ok(Outline(vec![0])), |(db, key)| store.outline(KeyRef::new(db, &key)))
+}
+
+fn elements(store: &Store, want: &WantElements) -> Result<Answer, StorageError> {
+    let Some((db, key)) = store.name_of(want.key.range, want.key.hash)? else {
+        return Ok(Answer::Elements { entry: None, next: None });
+    };
+    let ElementsPage { record, next } =
+        store.elements_page(KeyRef::new(db, &key), &want.unlike, want.from, ELEMENTS_BYTES_MAX)?;
+    Ok(Answer::Elements { entry: Some(Entry { db, key, record }), next })
+}
+
+fn fetch(store: &Store, wants: &[Want]) -> Result<Answer, StorageError> {
     let (mut entries, mut left) = (Vec::new(), BYTES_MAX);
     for (index, want) in (0..).zip(wants) {
         if left == 0 {
             return Ok(Answer::Records { entries, next: Some(PageEnd { index, prefix: want.range.from }) });
         }
         let page = store.records_of(want.range, &want.hashes, left)?;
-        let found = page.entries.into_iter().map(|(db, key, record)| {
-            let record = if want.outline.is_empty() { record } else { record.unlike(&want.outline) };
-            Entry { db, key, record }
-        });
+        let found = page.entries.into_iter().map(|(db, key, record)| Entry { db, key, record });
         // Two keys of one hash are both found.
         for entry in found.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
             left = left.saturating_sub(entry.bytes());
@@ -262,12 +299,17 @@ fn fetch(store: &impl ReplicaStore, wants: &[Want]) -> Result<Answer, StorageErr
 
 /// Stores what is missing here, blindly of what is written at the same time: rows commute.
 fn merge(store: &impl ReplicaStore, entries: &[Entry]) -> Result<Vec<u16>, StorageError> {
-    let own: Vec<Record> = entries.iter().map(|entry| store.read(entry.key())).collect::<Result<_, _>>()?;
+    // Of a large collection that is not at hand all elements are taken to be missing, on both sides.
+    let read = |entry: &Entry| match store.held().read_held(entry.key())? {
+        Some(whole) => Ok((whole, false)),
+        None => Ok((store.held().read_held(entry.key().to(Extent::HEAD))?.unwrap_or_default(), true)),
+    };
+    let own: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
     let mut rows: Vec<Row<'_>> = Vec::new();
     let mut surplus = Vec::new();
-    for ((index, entry), own) in (0..).zip(entries).zip(&own) {
+    for ((index, entry), (own, is_large)) in (0..).zip(entries).zip(&own) {
         rows.extend(entry.record.rows_missing_in(own, entry.key()));
-        if own.rows_missing_in(&entry.record, entry.key()).next().is_some() {
+        if *is_large || own.rows_missing_in(&entry.record, entry.key()).next().is_some() {
             surplus.push(index);
         }
     }

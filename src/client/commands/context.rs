@@ -256,17 +256,25 @@ impl Context {
         wanted: Wanted,
         places: impl FnOnce() -> Option<Vec<Place>>,
     ) -> Result<Record, CommandError> {
-        let key = KeyRef::new(db, key);
+        self.read_in_part(KeyRef::new(db, key), (wanted, self.levels.reading()), places).await
+    }
+
+    async fn read_in_part(
+        &self,
+        key: KeyRef<'_>,
+        (wanted, level): (Wanted, Level),
+        places: impl FnOnce() -> Option<Vec<Place>>,
+    ) -> Result<Record, CommandError> {
         if self.is_kept {
             // Whoever keeps a copy wants to hear of all changes.
-            return self.read_at(key, wanted, self.levels.reading()).await;
+            return self.read_at(key, wanted, level).await;
         }
-        let read = self.read_at(key.to(Extent::Ready), wanted, self.levels.reading()).await;
+        let read = self.read_at(key.to(Extent::Ready), wanted, level).await;
         let Err(CommandError::Cluster(Failure::Large)) = read else { return read };
         let Some(places) = places() else { return read };
         let mut bytes = Vec::new();
         places.into_iter().for_each(|place| place.put(&mut bytes));
-        self.read_at(key.to(Extent::Places(&bytes)), wanted, self.levels.reading()).await
+        self.read_at(key.to(Extent::Places(&bytes)), wanted, level).await
     }
 
     async fn read_at(&self, key: KeyRef<'_>, wanted: Wanted, level: Level) -> Result<Record, CommandError> {
@@ -432,7 +440,10 @@ impl Context {
     /// What a scan shows of a key, if it is there. As scans do, this asks no stand-ins.
     async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
-        let (record, now) = (self.read_at(KeyRef::new(db, &name), Wanted::Record, level).await?, self.now());
+        let (record, now) = (
+            self.read_in_part(KeyRef::new(db, &name), (Wanted::Record, level), || Some(Vec::new())).await?,
+            self.now(),
+        );
         Ok(record.is_live(now).then(|| LiveKey {
             name,
             digest: record.digest(),

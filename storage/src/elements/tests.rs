@@ -9,10 +9,12 @@ use super::*;
 use crate::engine::memory::MemoryDisk;
 use crate::key::KeyRef;
 use crate::options::StoreOptions;
+use crate::purge::PurgeHorizon;
 use crate::record::{Record, View};
 use crate::row::{Body, Cell, Row};
 use crate::scan::PREFIX_END;
 use crate::store::Store;
+use crate::tree::PrefixRange;
 
 fn key() -> KeyRef<'static> {
     KeyRef::new(0, b"k")
@@ -77,6 +79,19 @@ fn record_of(steps: &[(u64, Step)]) -> Record {
     record
 }
 
+fn commit(store: &Store, row: &Row<'_>) {
+    let mut batch = store.batch();
+    batch.push(row);
+    store.commit(&mut batch).unwrap();
+}
+
+fn store_of(steps: &[(u64, Step)], large_elements: usize) -> Store {
+    let options = StoreOptions { row_cache_bytes: 0, large_elements, ..StoreOptions::new("") };
+    let store = Store::open_memory(&MemoryDisk::new(), &options).unwrap();
+    steps.iter().for_each(|(clock, step)| with_row(*clock, step, |row| commit(&store, row)));
+    store
+}
+
 #[allow(clippy::type_complexity)]
 fn shown(record: &Record) -> (Option<View<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Option<UnixMillis>) {
     let elements = record.elements().into_iter().flat_map(|elements| elements.living.iter_from(0));
@@ -107,12 +122,43 @@ proptest! {
         let of_side = |side: u16| -> Vec<_> {
             steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
-        let [one, other] = sides.map(|side| record_of(&of_side(side)));
-        let both = one.merge(&other);
-        let other = other.merge(&one.clone().unlike(&other.outline()));
-        let one = one.merge(&other.clone().unlike(&one.outline()));
-        assert_eq!(shown(&one), shown(&both));
-        assert_eq!(shown(&other), shown(&both));
+        let both = record_of(&of_side(sides[0] | sides[1]));
+        let [one, other] = sides.map(|side| store_of(&of_side(side), 1));
+        let unlike = one.outline(key()).unwrap().unlike(&other.outline(key()).unwrap());
+        for (sender, receiver) in [(&one, &other), (&other, &one)] {
+            let mut next = Some(Place::FIRST);
+            while let Some(from) = next {
+                let page = sender.elements_page(key(), &unlike, from, 0).unwrap();
+                page.record.rows(key()).for_each(|row| commit(receiver, &row));
+                next = page.next;
+            }
+        }
+        assert_eq!(shown(&one.read(key()).unwrap()), shown(&both));
+        assert_eq!(shown(&other.read(key()).unwrap()), shown(&both));
+    }
+
+    #[test]
+    fn a_key_counts_the_same_whether_it_is_taken_for_large_or_not(steps in steps(), flushed in 0u64..40) {
+        let [large, small] = [0, usize::MAX].map(|large_elements| {
+            let store = store_of(&steps, large_elements);
+            store.set_horizons(&[version(flushed)]).unwrap();
+            let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
+            let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
+            let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest, state.is_live)));
+            (states, Vec::from_iter(live.iter().map(|key| (key.kind, key.expiry))))
+        });
+        assert_eq!(large, small);
+    }
+
+    #[test]
+    fn purging_brings_no_element_back_and_leaves_no_old_tombstone(steps in steps(), clock in 1u64..70, large in 0usize..9) {
+        let (store, clock) = (store_of(&steps, large), Hlc(clock));
+        let horizon = PurgeHorizon { hidden: clock, counted: clock, purged: clock };
+        store.raise_purge_horizons(&[(key().slot(), horizon)]).unwrap();
+        store.purge(key().slot(), None, 9).unwrap();
+        let left = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
+        assert_eq!(shown(&left).1, shown(&record_of(&steps)).1);
+        assert!(!left.elements().is_some_and(|elements| elements.has_dead(clock)));
     }
 
     #[test]

@@ -78,19 +78,9 @@ impl<'a> RecordBuilder<'a> {
         self.elements.see_others(record.elements().map_or(0, Elements::others));
     }
 
-    /// Very many elements may come.
-    pub(crate) fn put_off_order(&mut self) {
-        self.elements.put_off_order();
-    }
-
-    /// Whether an element was taken from its list, as is known.
-    pub(crate) fn is_taken(&self, place: Place, version: Version) -> bool {
-        self.elements.is_taken(place, version)
-    }
-
-    /// There are more elements of some kinds: see [`Elements::excerpt`].
-    pub(crate) fn see_others(&mut self, kinds: u8) {
-        self.elements.see_others(kinds);
+    /// The elements so far, whatever the register says.
+    pub(crate) fn elements_mut(&mut self) -> &mut Elements {
+        &mut self.elements
     }
 
     /// Whether the string of `version` was put in chunks since.

@@ -10,7 +10,7 @@ use crate::engine::Advance;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::{KeyRef, Slot};
-use crate::scan::{self, Range};
+use crate::scan::{self, Detail, Range};
 use crate::slots::{SlotRun, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::UnixMillis;
@@ -130,7 +130,7 @@ impl Store {
     /// Passes the keys of neighbouring slots, at least of the first one, until there are enough.
     fn walk(&self, run: SlotRun, counted: &Counted, walk: &mut Walk) -> Result<(), StorageError> {
         let PrefixRange { from, end } = run.prefixes();
-        let range = Range { db: None, from, end, with_values: false };
+        let range = Range { db: None, from, end, detail: Detail::Life(counted) };
         scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |seen| {
             let Some((db, key, record)) = seen.found else { return true };
             if walk.passed >= walk.keys_left && walk.slot != seen.slot {

@@ -255,7 +255,7 @@ pub(super) fn delete_rows(
     engine: &dyn Engine,
     key: KeyRef<'_>,
     batch: &mut Batch,
-    is_doomed: impl Fn(&Row<'_>) -> bool,
+    mut is_doomed: impl FnMut(&Row<'_>) -> bool,
 ) -> Result<usize, StorageError> {
     let mut start = Vec::new();
     put_key(&mut start, key);

@@ -7,7 +7,7 @@ use crate::error::StorageError;
 use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
-use crate::key::KeyRef;
+use crate::key::{Extent, KeyRef};
 use crate::read::{self, Found, Strings};
 use crate::record::Record;
 use crate::slots::{SlotRun, SlotSet};
@@ -81,14 +81,16 @@ impl Store {
     }
 
     /// The record of `key` as far as it is here, also if rows may be missing: for repair, which brings them. May touch the
-    /// disk.
-    pub fn read_held(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
+    /// disk. `None` as of [`Store::read_ready`].
+    pub fn read_held(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.incomplete.check(std::iter::once(key.slot())).is_ok() {
-            return self.read(key);
+            return self.read_ready(key, true);
         }
-        let found = read::newest(self.engine.as_ref(), key, Tier::Disk, Strings::All, usize::MAX)?;
-        let record = found.map(Found::into_record).unwrap_or_default();
-        Ok(self.under_horizon(key.db, self.hide_dead(key, record)))
+        let found = match key.extent {
+            Extent::Places(places) => Some(self.open_large(key)?.excerpt(places)?),
+            _ => read::newest(self.engine.as_ref(), key, Tier::Disk, Strings::All, self.large_elements)?,
+        };
+        Ok(found.map(Found::into_record).map(|record| self.shown(key, record)))
     }
 }
 

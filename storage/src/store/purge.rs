@@ -4,16 +4,18 @@ use super::Store;
 use super::hints::{PASS_TRIES_MAX, delete_rows};
 use crate::batch::Batch;
 use crate::elements::Elements;
-use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::{KeyRef, Slot};
 use crate::purge::PurgeHorizon;
-use crate::read::{self, Found, Strings};
+use crate::read::large::Large;
 use crate::record::Record;
 use crate::row::{Body, Cell, Row};
-use crate::scan::{self, Range};
+use crate::scan::{self, Detail, Range};
 use crate::tree::PrefixRange;
-use crate::version::Hlc;
+use crate::version::{Hlc, Version};
+
+/// So many void rows of one key are removed at a time.
+const PORTION_ROWS: usize = if cfg!(test) { 4 } else { 1 << 20 };
 
 /// What a step of purging came to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,7 +79,8 @@ impl Store {
         if horizon == Hlc::ZERO || from >= whole.end {
             return Ok(PurgeStep::default());
         }
-        let range = Range { db: None, from, end: whole.end, with_values: false };
+        let counted = self.counted();
+        let range = Range { db: None, from, end: whole.end, detail: Detail::Tombstone(&counted, horizon) };
         let mut step = PurgeStep::default();
         let mut doomed: Vec<(u8, Vec<u8>)> = Vec::new();
         step.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |seen| {
@@ -128,18 +131,21 @@ impl Store {
     ) -> Result<(), StorageError> {
         for (db, name) in doomed {
             let key = KeyRef::new(*db, name);
-            let mut found = Purgeable::default();
-            let find = |batch: &mut Batch| {
-                found = self.find_purgeable(key, horizon, batch)?;
-                Ok(())
-            };
-            match self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch))? {
-                None => step.busy += 1,
-                Some(false) => {}
-                Some(true) => {
-                    step.rows += found.rows;
-                    step.keys += usize::from(found.is_dead);
+            let mut found = Purgeable { is_cut: true, ..Purgeable::default() };
+            while std::mem::take(&mut found).is_cut {
+                let find = |batch: &mut Batch| {
+                    found = self.find_purgeable(key, horizon, batch)?;
+                    Ok(())
+                };
+                let removed =
+                    self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch))?;
+                step.busy += usize::from(removed.is_none());
+                if removed != Some(true) {
+                    break;
                 }
+                step.rows += found.rows;
+                step.keys += usize::from(found.is_dead);
+                self.large.lock().remove(&key.hash64());
             }
         }
         Ok(())
@@ -152,13 +158,24 @@ impl Store {
         horizon: Hlc,
         batch: &mut Batch,
     ) -> Result<Purgeable, StorageError> {
-        let found = read::newest(self.engine.as_ref(), key, Tier::Disk, Strings::Short, usize::MAX)?;
-        let Some(record) = found.map(Found::into_record) else { return Ok(Purgeable::default()) };
-        let is_dead = record.is_dead_at(horizon);
-        let rows = delete_rows(self.engine.as_ref(), key, batch, |row| {
-            row.version.hlc <= horizon && (is_dead || is_void(row, &record))
+        let engine = self.engine.as_ref();
+        let record = Large::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
+        let (mut doomed, mut last) = (0, None);
+        let rows = delete_rows(engine, key, batch, |row| {
+            // Older rows of an element go with its tombstone: else it would be back.
+            let is_older = matches!(row.cell, Cell::Element { .. }) && last == Some(row.cell);
+            let goes =
+                is_older || doomed < PORTION_ROWS && row.version.hlc <= horizon && is_void(row, &record);
+            (doomed, last) = (doomed + usize::from(goes), goes.then_some(row.cell));
+            goes
         })?;
-        Ok(Purgeable { is_dead, rows })
+        let is_cut = doomed >= PORTION_ROWS;
+        if is_cut || !record.is_dead_at(horizon) {
+            return Ok(Purgeable { is_dead: false, is_cut, rows });
+        }
+        batch.clear();
+        let rows = delete_rows(engine, key, batch, |row| row.version.hlc <= horizon)?;
+        Ok(Purgeable { is_dead: true, is_cut, rows })
     }
 }
 
@@ -167,6 +184,8 @@ impl Store {
 struct Purgeable {
     /// All of it.
     is_dead: bool,
+    /// There may be more than one batch takes.
+    is_cut: bool,
     rows: usize,
 }
 

@@ -30,7 +30,7 @@ use crate::error::StorageError;
 use crate::expiry::{self, Due};
 use crate::family::Family;
 use crate::horizon;
-use crate::key::KeyRef;
+use crate::key::{Extent, KeyRef};
 use crate::record::Life;
 use crate::row::{Body, Cell, Row};
 use crate::siblings::SiblingSet;
@@ -113,7 +113,7 @@ impl Store {
     fn still_there(&self, collections: Vec<Due>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
         for due in collections {
-            let record = self.read(KeyRef::new(due.db, &due.key))?;
+            let record = self.read(KeyRef::new(due.db, &due.key).to(Extent::HEAD))?;
             let is_due = |elements: &Elements| elements.version_of(Place::DEADLINE) == Some(due.version);
             if record.elements().is_some_and(is_due) && record.is_live(UnixMillis(0)) {
                 expired.push((due.db, due.key));

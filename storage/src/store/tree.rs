@@ -56,7 +56,7 @@ impl Store {
     /// `keys_max` keys were passed; there is always progress. May touch the disk.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
         let _whole = self.replacing.read();
-        hashing::states(self.engine.as_ref(), &self.counted(), range, keys_max, self.large_elements)
+        hashing::states(self.engine.as_ref(), &self.counted(), range, keys_max)
     }
 
     /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is among `hashes`, which must
@@ -96,7 +96,11 @@ impl Store {
     }
 
     pub(super) fn counted(&self) -> Counted {
-        Counted { horizons: self.horizons.all(), purge: self.purge.all() }
+        Counted {
+            horizons: self.horizons.all(),
+            purge: self.purge.all(),
+            large_elements: self.large_elements,
+        }
     }
 
     /// The dirty segments that have a part in `ranges`.

@@ -5,7 +5,7 @@ use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::{Record, mix};
-use crate::scan::{self, Range};
+use crate::scan::{self, Detail, Range};
 use crate::tree::{KeyState, KeyStates, PrefixRange, RangeSum, RecordPage};
 use crate::version::UnixMillis;
 
@@ -13,15 +13,13 @@ use crate::version::UnixMillis;
 const LARGE_BYTES: usize = 64 << 10;
 
 impl Counted {
-    /// The state of `key`, if it counts. More than `large_elements` are many.
-    fn state(&self, key: KeyRef<'_>, record: Record, large_elements: usize) -> Option<KeyState> {
+    /// The state of `key`, if it counts.
+    fn state(&self, key: KeyRef<'_>, record: Record, has_many: bool) -> Option<KeyState> {
         let record = self.alive(key.slot(), record);
         let horizon = self.horizon(key.db);
         let digest = record.state_digest(horizon)?;
         let is_live = record.under_horizon(horizon).is_live(UnixMillis(0));
-        let is_large = record.elements().is_some_and(|elements| {
-            elements.places().nth(large_elements).is_some() || elements.bytes() > LARGE_BYTES
-        });
+        let is_large = has_many || record.elements().is_some_and(|elements| elements.bytes() > LARGE_BYTES);
         Some(KeyState { hash: key.hash64(), digest, newest: record.newest_version(), is_live, is_large })
     }
 }
@@ -33,7 +31,7 @@ pub(crate) fn each_hash(
     range: PrefixRange,
     mut visit: impl FnMut(u32, u64),
 ) -> Result<(), StorageError> {
-    each_key(engine, range, false, &|_, _| true, &mut |key, record, _| {
+    each_key(engine, range, Detail::Digest(counted), &|_, _| true, &mut |key, record, _| {
         if let Some(digest) = counted.alive(key.slot(), record).state_digest(counted.horizon(key.db)) {
             visit(key.prefix(), mix(mix(0, key.hash64()), digest));
         }
@@ -60,13 +58,18 @@ pub(crate) fn states(
     counted: &Counted,
     range: PrefixRange,
     keys_max: usize,
-    large_elements: usize,
 ) -> Result<KeyStates, StorageError> {
     let mut states = Vec::new();
-    let next = each_key(engine, range, false, &|_, _| true, &mut |key, record, keys| {
-        states.extend(counted.state(key, record, large_elements));
-        keys < keys_max
-    })?;
+    let next = each_key(
+        engine,
+        range,
+        Detail::Digest(counted),
+        &|_, _| true,
+        &mut |key, record, (keys, is_large)| {
+            states.extend(counted.state(key, record, is_large));
+            keys < keys_max
+        },
+    )?;
     Ok(KeyStates { states, next })
 }
 
@@ -82,7 +85,7 @@ pub(crate) fn records(
     let mut entries = Vec::new();
     let mut bytes = 0;
     let wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
-    let next = each_key(engine, range, true, &wanted, &mut |key, record, _| {
+    let next = each_key(engine, range, Detail::Values, &wanted, &mut |key, record, _| {
         let horizon = counted.horizon(key.db);
         let record = counted.alive(key.slot(), record);
         if record.state_digest(horizon).is_some() {
@@ -95,17 +98,17 @@ pub(crate) fn records(
     Ok(RecordPage { entries, next })
 }
 
-/// Shows each key of `range` that is `wanted`, with its record and how many keys were passed, until `visit` answers false.
+/// Shows each key of `range` that is `wanted`, with its record, how many keys were passed and whether it is large, until `visit` answers false.
 fn each_key(
     engine: &dyn Engine,
     range: PrefixRange,
-    with_values: bool,
+    detail: Detail<'_>,
     wanted: &dyn Fn(u8, &[u8]) -> bool,
-    visit: &mut dyn FnMut(KeyRef<'_>, Record, usize) -> bool,
+    visit: &mut impl FnMut(KeyRef<'_>, Record, (usize, bool)) -> bool,
 ) -> Result<Option<u64>, StorageError> {
-    let range = Range { db: None, from: range.from, end: range.end, with_values };
+    let range = Range { db: None, from: range.from, end: range.end, detail };
     scan::each_key(engine, range, wanted, &mut |seen| {
         let Some((db, key, record)) = seen.found else { return true };
-        visit(KeyRef::new(db, key), record, seen.keys)
+        visit(KeyRef::new(db, key), record, (seen.keys, seen.is_large))
     })
 }

@@ -7,7 +7,7 @@ use gyre_cluster::control::{Done, Input, Job};
 use gyre_cluster::repair::ReplicaStore;
 use gyre_cluster::sweep::Sweep;
 use gyre_cluster::time::UnixMillis;
-use gyre_storage::tree::{KeyStates, PrefixRange, RangeSum, RecordPage};
+use gyre_storage::tree::{PrefixRange, RangeSum};
 use gyre_storage::{
     Body, Cell, Hlc, KeyRef, PurgeHorizon, Record, Row, SLOTS, Slot, StorageError, Store, Version,
 };
@@ -159,21 +159,8 @@ impl ReplicaStore for Replica<'_> {
         Ok(sums)
     }
 
-    fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
-        self.store.key_states(range, keys_max)
-    }
-
-    fn records_of(
-        &self,
-        range: PrefixRange,
-        hashes: &[u64],
-        bytes_max: usize,
-    ) -> Result<RecordPage, StorageError> {
-        self.store.records_of(range, hashes, bytes_max)
-    }
-
-    fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        self.store.read(key)
+    fn held(&self) -> &Store {
+        self.store
     }
 
     fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
@@ -183,10 +170,6 @@ impl ReplicaStore for Replica<'_> {
         let stored = rows.iter().map(|row| (row.key.key.to_vec(), Record::of_row(row)));
         self.stored.borrow_mut().extend(stored);
         Ok(())
-    }
-
-    fn mark(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
-        self.store.mark_slots(marks)
     }
 }
 

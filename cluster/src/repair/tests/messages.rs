@@ -1,7 +1,8 @@
 //! Messages survive the wire, and no bytes hurt the decoder.
 
+use crate::repair::work::{LargeKey, WantElements};
 use gyre_storage::tree::{PrefixRange, RangeSum};
-use gyre_storage::{Hlc, PREFIX_END, Record, SLOTS, SlotRun, Version};
+use gyre_storage::{Hlc, Kind, Outline, PREFIX_END, Place, Record, SLOTS, SlotRun, Unlike, Version};
 use proptest::prelude::*;
 
 use super::super::message::{Refusal, RepairMessage};
@@ -32,16 +33,21 @@ fn some<T: std::fmt::Debug>(item: impl Strategy<Value = T>) -> impl Strategy<Val
     prop::collection::vec(item, 0..6)
 }
 
+fn element() -> impl Strategy<Value = Place> {
+    any::<u128>().prop_map(|at| Place { kind: Kind::Set, at })
+}
+
 fn work() -> impl Strategy<Value = Work> {
     let hashes = prop::collection::btree_set(any::<u64>(), 0..5);
-    let want = (range(), hashes, some(any::<u64>())).prop_map(|(range, hashes, outline)| Want {
-        range,
-        hashes: hashes.into_iter().collect(),
-        outline,
-    });
-    let one = (range(), any::<u64>()).prop_map(|(range, hash)| Want::whole(range, vec![hash]));
+    let want = (range(), hashes).prop_map(|(range, hashes)| Want::whole(range, hashes.into_iter().collect()));
+    let large = || (range(), any::<u64>()).prop_map(|(range, hash)| LargeKey { range, hash });
+    let unlike =
+        (any::<u16>(), some(any::<u16>())).prop_map(|(buckets, differing)| Unlike { buckets, differing });
+    let elements =
+        (large(), unlike, element()).prop_map(|(key, unlike, from)| WantElements { key, unlike, from });
     prop_oneof![
-        one.prop_map(Work::Outline),
+        large().prop_map(Work::Outline),
+        elements.prop_map(Work::Elements),
         some((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, parts })).prop_map(Work::Sums),
         some(range()).prop_map(Work::Keys),
         some(want).prop_map(Work::Fetch),
@@ -63,7 +69,9 @@ fn answer() -> impl Strategy<Value = Answer> {
         (some(some(key)), place()).prop_map(|(lists, next)| Answer::Keys { lists, next }),
         (some(entry()), place()).prop_map(|(entries, next)| Answer::Records { entries, next }),
         some(any::<u16>()).prop_map(Answer::Merged),
-        some(any::<u64>()).prop_map(Answer::Outline),
+        some(any::<u64>()).prop_map(Outline).prop_map(Answer::Outline),
+        (prop::option::of(entry()), prop::option::of(element()))
+            .prop_map(|(entry, next)| Answer::Elements { entry, next }),
         Just(Answer::Marked),
     ]
 }
@@ -137,7 +145,6 @@ fn more_than_a_step_may_have_is_refused() {
         Work::Keys(vec![whole; 129]),
         Work::Fetch(vec![Want::whole(whole, (0..257).collect())]),
         Work::Fetch(vec![Want::whole(whole, vec![2, 1])]),
-        Work::Outline(Want::whole(whole, vec![1, 2])),
         Work::Merge(vec![Entry { db: 0, key: Vec::new(), record: Record::ABSENT }; 257]),
     ];
     for work in refused {

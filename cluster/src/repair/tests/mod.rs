@@ -145,6 +145,18 @@ fn a_large_collection_that_one_side_has_little_of_is_sent_as_a_whole() {
 }
 
 #[test]
+fn a_collection_of_several_pages_goes_once_to_whichever_side_lacks_it() {
+    for (holder, other) in [(1, 2), (2, 1)] {
+        let mut world = World::new(2, 2);
+        world.node(holder).put_members("set", 0..90_000, true, version(1_000, 1));
+        world.run(Duration::from_secs(15));
+        world.settle(MINUTE);
+        assert_eq!(world.node(other).read("set").elements().map(|set| set.len(Kind::Set)), Some(90_000));
+        assert_eq!(world.rows_sent(), 90_000);
+    }
+}
+
+#[test]
 fn keys_without_end_at_one_place_and_values_without_measure_go_through() {
     let mut world = World::new(2, 2);
     for n in 0..1_500 {
