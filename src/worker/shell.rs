@@ -325,12 +325,12 @@ impl coordinator::Shell for Shell {
         let read = if wants_versions(ticket) { Store::try_read_versions } else { Store::try_read };
         let is_for_later = link_to_fill(ticket).is_some_and(|link| !self.outboxes.has_room_back(link));
         match if is_for_later { Ok(None) } else { read(&self.node.store, key) } {
-            Ok(Some(record)) => {
+            Ok(Some(record)) if !self.node.locks.is_withheld(key.hash64()) => {
                 self.found = Found::Bytes(record.bytes());
                 Some(record)
             }
             // A failing store is reported by the blocking read, which asks it again.
-            Ok(None) | Err(_) => {
+            _ => {
                 self.found = Found::OnDisk;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
                 None
@@ -362,6 +362,10 @@ impl coordinator::Shell for Shell {
 
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
         self.node.locks.lock(key_hash, Waiter { worker: self.worker, op }, claim)
+    }
+
+    fn withhold(&mut self, key_hash: u64) {
+        self.node.locks.withhold(key_hash);
     }
 
     fn unlock(&mut self, key_hash: u64) {

@@ -2,12 +2,13 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::{Shell as _, Ticket};
+use gyre_cluster::coordinator::{Shell as _, Ticket, WITHHELD_FOR_MAX};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::Databases;
-use gyre_storage::{Extent, KeyRef, ReadBack, SlotSet, StorageError, TOUCHED_MAX};
+use gyre_storage::{Extent, KeyRef, ReadBack, Record, SlotSet, StorageError, TOUCHED_MAX};
 
 use crate::worker::shell::{Applying, DiskRead, Receiver, session_of, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
@@ -15,6 +16,8 @@ use crate::worker::{Turn, Worker, long, storekeeping};
 
 /// How often a turn delivers and commits before it flushes, while answers make new requests go on.
 const ROUNDS_MAX: usize = 64;
+/// How often a read that waits for a transaction looks whether that has ended.
+const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 impl Worker {
     /// Ends turns for ever.
@@ -228,10 +231,26 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
         for (read, found) in found {
             match found {
                 Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
+                Some(Some(record)) if turn.node.locks.is_withheld(read.key.key().hash64()) => {
+                    tokio::task::spawn_local(show_later(Rc::clone(&worker), read, record));
+                }
                 found => turn.core.local_record(turn.shell, turn.now, read.ticket, found.flatten()),
             }
         }
     });
+}
+
+/// `record` may have rows of a transaction that too few nodes have stored yet.
+async fn show_later(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead, record: Record) {
+    let (node, begun) = (worker.node(), Instant::now());
+    let record = loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let newer = node.store.try_read(key.key()).ok().flatten();
+        if !node.locks.is_withheld(key.key().hash64()) || begun.elapsed() > WITHHELD_FOR_MAX {
+            break newer.unwrap_or(record);
+        }
+    };
+    worker.step(|turn| turn.core.local_record(turn.shell, turn.now, ticket, Some(record)));
 }
 
 /// The key has a large collection. Who does not wait for it is told, and next time it is in memory, if there is room.

@@ -371,10 +371,7 @@ impl CommitOp {
             if target.replicas.index_of(here).is_none() {
                 continue;
             }
-            for row in part.rows.rows(part.key()) {
-                cx.shell.apply(Ticket::Op(cx.op.request(STORING)), &row);
-                self.storing += 1;
-            }
+            self.storing += store(cx, part, STORING);
             for index in (0..target.replicas.len()).filter(|&index| target.replicas.is_absent(index)) {
                 cx.shell.hint(target.replicas.owner(index), part.key(), part.rows.newest_version());
             }
@@ -412,11 +409,27 @@ impl CommitOp {
         }
         if let (Outcome::Failed(_), true) = (&outcome, self.is_decided()) {
             cx.env.rename_pusher();
-            for part in self.parts.iter().filter(|part| part.writes()) {
-                cx.shell.doubt(part.key(), part.rows.newest_version());
-            }
+            doubt(cx, &self.parts);
         }
         if self.is_decided() { Action::Linger(Some(outcome)) } else { Action::Finish(outcome) }
+    }
+}
+
+/// Gives the rows of `part`, whose key is locked, to this node's store. Answers for how many of them that answers in `round`.
+pub(super) fn store(cx: &mut Context<'_>, part: &Part, round: u8) -> usize {
+    let (ticket, mut rows) = (Ticket::Op(cx.op.request(round)), 0);
+    cx.shell.withhold(part.key().hash64());
+    part.rows.each_row(part.key(), |row| {
+        cx.shell.apply(ticket, row);
+        rows += 1;
+    });
+    rows
+}
+
+/// The rows of `parts` are given up here, but other nodes may have them.
+pub(super) fn doubt(cx: &mut Context<'_>, parts: &[Part]) {
+    for part in parts.iter().filter(|part| part.writes()) {
+        cx.shell.doubt(part.key(), part.rows.newest_version());
     }
 }
 

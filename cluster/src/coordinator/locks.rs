@@ -1,11 +1,15 @@
 //! Who gets the lock of a key next, for shells that keep such locks.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use gyre_storage::{Hlc, Version};
 
 use crate::node::NodeId;
 use crate::ring::PLACES_MAX;
+
+/// So long a read waits for a transaction whose rows it would show. That takes a round between nodes, unless the one that runs it has failed.
+pub const WITHHELD_FOR_MAX: Duration = Duration::from_millis(500);
 
 /// For whom a key is to be locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +38,6 @@ pub enum Waits {
     Later,
     /// The same, and for those of its own leader, which has given the key up for them.
     LaterOrOwn,
-    Nobody,
 }
 
 /// What becomes of a [`Claim`].
@@ -55,13 +58,15 @@ pub struct LockedKey<W> {
     /// The rank of whoever has it.
     holder: Version,
     waiters: VecDeque<(Version, W)>,
+    /// See [`Shell::withhold`](super::Shell::withhold).
+    pub is_withheld: bool,
 }
 
 impl<W> LockedKey<W> {
     /// A key that was free, and is locked for `claim`.
     #[must_use]
     pub fn new(claim: Claim) -> LockedKey<W> {
-        LockedKey { holder: claim.rank, waiters: VecDeque::new() }
+        LockedKey { holder: claim.rank, waiters: VecDeque::new(), is_withheld: false }
     }
 
     /// Has `waiter` wait, if its `claim` may.
@@ -70,7 +75,6 @@ impl<W> LockedKey<W> {
         let mut others = std::iter::once(self.holder).chain(self.waiters.iter().map(|(rank, _)| *rank));
         let may_wait = match waits_for {
             Waits::All => true,
-            Waits::Nobody => false,
             Waits::Later => others.all(|other| other >= rank),
             Waits::LaterOrOwn => {
                 others.clone().all(|other| other >= rank) || others.all(|other| other.node == rank.node)
@@ -87,7 +91,7 @@ impl<W> LockedKey<W> {
     #[must_use]
     pub fn pass_on(&mut self) -> Option<W> {
         let (rank, waiter) = self.waiters.pop_front()?;
-        self.holder = rank;
+        (self.holder, self.is_withheld) = (rank, false);
         Some(waiter)
     }
 }

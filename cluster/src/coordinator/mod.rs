@@ -71,7 +71,7 @@ use gyre_storage::{KeyCount, KeysPage, Record};
 
 pub use context::CoordinatorConfig;
 pub use hot::HotKey;
-pub use locks::{Claim, Lock, LockedKey, Waits};
+pub use locks::{Claim, Lock, LockedKey, WITHHELD_FOR_MAX, Waits};
 pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
 pub use shell::{LinkId, OpId, PeerAnswer, Shell, Tag, Ticket, Wanted};

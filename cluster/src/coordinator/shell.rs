@@ -195,6 +195,10 @@ pub trait Shell {
     /// come, first served.
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock;
 
+    /// Rows of a transaction are about to be stored under this lock, which is held. Until it is given back, [reads](Shell::read) of the key wait,
+    /// for [`WITHHELD_FOR_MAX`](super::WITHHELD_FOR_MAX) at most: whoever is shown these rows finds those of the other keys, too.
+    fn withhold(&mut self, key_hash: u64);
+
     /// Gives the lock back.
     fn unlock(&mut self, key_hash: u64);
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gyre_storage::{Hlc, Version};
 
 use super::Coordinator;
-use super::commit::{has_found_it, look};
+use super::commit::{doubt, has_found_it, look, store};
 use super::context::Context;
 use super::kept::NO_KEY;
 use super::key_locks::KeyLocks;
@@ -130,14 +130,6 @@ impl UnitOp {
         Action::Forget
     }
 
-    /// The executor has fallen silent, or this node was too slow for it. Others may be told to store the rows.
-    fn doubt(&self, cx: &mut Context<'_>) -> Action {
-        for part in self.parts.iter().filter(|part| part.writes()) {
-            cx.shell.doubt(part.key(), part.rows.newest_version());
-        }
-        Action::Forget
-    }
-
     fn compare(&mut self, cx: &mut Context<'_>) -> Action {
         let here = cx.env.config.node;
         while let Some(part) = self.parts.get(self.compared) {
@@ -162,12 +154,9 @@ impl UnitOp {
 
     fn store(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Storing;
-        let (here, ticket) = (cx.env.config.node, Ticket::Op(cx.op.request(STORING)));
-        for part in self.parts.iter().filter(|part| part.owners.contains(&here)) {
-            for row in part.rows.rows(part.key()) {
-                cx.shell.apply(ticket, &row);
-                self.storing += 1;
-            }
+        let here = cx.env.config.node;
+        for part in self.parts.iter().filter(|part| part.writes() && part.owners.contains(&here)) {
+            self.storing += store(cx, part, STORING);
         }
         if self.storing == 0 { self.stored(cx) } else { Action::Wait }
     }
@@ -189,7 +178,11 @@ impl UnitOp {
             Phase::Storing => return Action::Wait,
             // It may still wait.
             Phase::Locking | Phase::Comparing => return self.is_busy(cx),
-            Phase::Holding => return self.doubt(cx),
+            Phase::Holding => {
+                // Others may be told to store the rows.
+                doubt(cx, &self.parts);
+                return Action::Forget;
+            }
             Phase::Stored => {}
         }
         let (here, ring) = (cx.env.config.node, Arc::clone(&cx.env.ring));

@@ -1,9 +1,10 @@
 //! What a change does to elements, as one row: it travels, is accepted and is stored as a whole.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::floors::is_floor;
-use super::{Clearing, Kind, Place};
+use super::{Clearing, Elements, Kind, Place};
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
 
@@ -30,6 +31,22 @@ pub struct PatchedElement<'a> {
 }
 
 impl Patch {
+    /// All rows of `elements`, to be brought by a row of their newest version.
+    pub(crate) fn of(elements: &Elements) -> Patch {
+        let (mut patch, mut last) = (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
+        let mut rows: Vec<_> = elements.rows().collect();
+        rows.sort_by_key(|(_, version, _)| Reverse(*version));
+        for (place, version, content) in rows {
+            if std::mem::replace(&mut last, version) != version {
+                patch.older(version);
+            }
+            patch.place(place);
+            varint::put(&mut patch.0, content.map_or(0, |content| content.len() as u64 + 1));
+            patch.0.extend_from_slice(content.unwrap_or_default());
+        }
+        patch
+    }
+
     /// Whether it says nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -112,6 +112,9 @@ proptest! {
         let mixed = record_of(&mixed);
         assert_eq!(shown(&mixed), shown(&sorted));
         assert_eq!(Record::decode(sorted.encoded()).unwrap(), sorted);
+        let mut patched = Record::ABSENT;
+        sorted.each_row(key(), |row| patched = patched.merge(&Record::of_row(row)));
+        assert_eq!(patched, sorted);
         assert_eq!(shown(&mixed.merge(&sorted)), shown(&sorted));
         assert!(sorted.rows(key()).all(|row| mixed.covers(&row)));
         assert_eq!(sorted.rows_missing_in(&mixed, key()).count(), 0);

@@ -41,6 +41,17 @@ impl Record {
         register.into_iter().chain(counters).chain(siblings).chain(elements)
     }
 
+    /// Shows the same rows, but all elements as one patch, which a store takes in at once.
+    pub fn each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
+        self.rows(key)
+            .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
+            .for_each(|row| visit(&row));
+        if let Some(elements) = self.elements() {
+            let (version, patch) = (elements.newest(), Patch::of(elements).into_bytes());
+            visit(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
+        }
+    }
+
     /// The rows of this record that `other` lacks or has an older version of: what a repair sends. Cells that this
     /// record's register has voided for ever are left out.
     pub fn rows_missing_in<'a>(

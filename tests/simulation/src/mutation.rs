@@ -82,11 +82,13 @@ pub enum Mutation {
     UnitApartIgnored,
     /// Who runs a transaction stores it before anybody has agreed.
     ExecutorFirst,
+    /// Reads show the rows of a transaction that too few nodes have stored yet.
+    AnswersDoNotWait,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 34] = [
+    pub const ALL: [Mutation; 35] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
         Mutation::ArrivalOrder,
@@ -121,6 +123,7 @@ impl Mutation {
         Mutation::AcceptanceAssumed,
         Mutation::UnitApartIgnored,
         Mutation::ExecutorFirst,
+        Mutation::AnswersDoNotWait,
     ];
 
     /// Its name on the command line.
@@ -160,6 +163,7 @@ impl Mutation {
             Mutation::AcceptanceAssumed => "acceptance-assumed",
             Mutation::UnitApartIgnored => "unit-apart-ignored",
             Mutation::ExecutorFirst => "executor-first",
+            Mutation::AnswersDoNotWait => "answers-do-not-wait",
         }
     }
 
@@ -273,7 +277,7 @@ impl Mutation {
     /// Whether it shows only in transactions.
     #[must_use]
     pub const fn is_of_transactions(self) -> bool {
-        matches!(self, Mutation::UnitApartIgnored | Mutation::ExecutorFirst)
+        matches!(self, Mutation::UnitApartIgnored | Mutation::ExecutorFirst | Mutation::AnswersDoNotWait)
     }
 
     /// Whether it shows only to clients that keep copies.

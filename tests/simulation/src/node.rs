@@ -122,6 +122,14 @@ impl Locks {
         next
     }
 
+    pub(crate) fn withhold(&mut self, key_hash: u64) {
+        self.0.entry(key_hash).and_modify(|key| key.is_withheld = true);
+    }
+
+    pub(crate) fn is_withheld(&self, key_hash: u64) -> bool {
+        self.0.get(&key_hash).is_some_and(|key| key.is_withheld)
+    }
+
     pub(crate) fn held(&self) -> usize {
         self.0.len()
     }

@@ -43,7 +43,7 @@ pub(crate) struct SimShell<'a> {
 }
 
 impl SimShell<'_> {
-    fn later(&mut self, delay: Micros, local: Local) {
+    pub(crate) fn later(&mut self, delay: Micros, local: Local) {
         let event = Event::Worker { at: self.at, boot: self.boot, local };
         self.env.queue.after(delay, event);
     }
@@ -241,11 +241,13 @@ impl Shell for SimShell<'_> {
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        if let Ok(Some(record)) = self.store.try_read(key) {
+        if let Ok(Some(record)) = self.store.try_read(key)
+            && !self.locks.is_withheld(key.hash64())
+        {
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.later(delay, Local::Record { ticket, key: KeyBuf::of(key) });
+        self.later(delay, Local::Record { ticket, key: KeyBuf::of(key), waited: 0 });
         None
     }
 
@@ -269,6 +271,12 @@ impl Shell for SimShell<'_> {
         match self.env.mutation {
             Some(Mutation::KeysUnlocked) => Lock::Taken,
             _ => self.locks.lock(key_hash, self.at.worker, op, claim),
+        }
+    }
+
+    fn withhold(&mut self, key_hash: u64) {
+        if self.env.mutation != Some(Mutation::AnswersDoNotWait) {
+            self.locks.withhold(key_hash);
         }
     }
 

@@ -84,6 +84,12 @@ fn id_of(tag: Tag) -> u64 {
     (tag.0 & !TRANSACTION) >> 16
 }
 
+/// What `program`, which changes nothing, sees of `draft`.
+fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
+    let now = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
+    program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
+}
+
 impl World {
     /// A client begins the next thing.
     pub(crate) fn transact(&mut self, client: usize) {
@@ -134,6 +140,9 @@ impl World {
             let mut commands = Vec::new();
             match program.single(&value, &mut commands) {
                 Some(modify) => core.modify(shell, now, tag, key, &modify, levels),
+                None if matches!(program, Program::Peek { .. }) => {
+                    core.read(shell, now, tag, key, Wanted::Record, levels.reading())
+                }
                 None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.writing())),
             }
         });
@@ -256,6 +265,11 @@ impl World {
                 });
                 End::Refused
             }
+            Outcome::Record(record) => {
+                attempt.draft.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
+                attempt.seen = look(attempt.program, &mut attempt.draft, self.env.queue.now());
+                End::Done(None)
+            }
             Outcome::Committed => End::Done(None),
             Outcome::Modified(_) => End::Done(None),
             Outcome::Written(version) => End::Done(Some(version)),
@@ -340,11 +354,8 @@ impl World {
             }
             draft.read(key_ref, records[0].1.clone());
         }
-        let stamp = |seen: Version| seen;
-        let wall = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
-        let around = Around { now: wall, actor: 1, pusher: 1, stamp: &stamp };
         for program in [Program::Audit, Program::Count] {
-            let seen = program.run(0, &mut draft, &around);
+            let seen = look(program, &mut draft, now);
             if is_isolated {
                 self.transactions.books.judge(&seen, (now, now))?;
             } else {

@@ -6,7 +6,7 @@ use gyre_simulation::{Failure, Mutation, Options, run_seeds};
 const THREADS: usize = 2;
 
 /// The bug, and within how many seeds it must be caught. `docs/simulation.md` says how many it took.
-const BOUNDS: [(Mutation, u64); 34] = [
+const BOUNDS: [(Mutation, u64); 35] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
     (Mutation::ArrivalOrder, 10),
@@ -41,6 +41,7 @@ const BOUNDS: [(Mutation, u64); 34] = [
     (Mutation::AcceptanceAssumed, 60),
     (Mutation::UnitApartIgnored, 20),
     (Mutation::ExecutorFirst, 5),
+    (Mutation::AnswersDoNotWait, 60),
 ];
 
 /// What takes long is caught every night: a rare bug, and those of purging, but for one.

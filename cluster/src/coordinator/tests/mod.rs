@@ -97,6 +97,8 @@ struct Script {
 }
 
 impl Shell for Script {
+    fn withhold(&mut self, _: u64) {}
+
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
         if self.full_queues.contains(&to) {
             return false;

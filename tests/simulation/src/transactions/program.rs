@@ -35,6 +35,8 @@ pub(super) enum Program {
     Count,
     /// Writes all marks.
     Mark,
+    /// Reads the ledger of an account by itself.
+    Peek { account: usize },
     /// INCRBY of an account, by itself.
     Deposit { account: usize, amount: i64 },
     /// RPUSH of a new job, by itself.
@@ -48,6 +50,8 @@ pub(super) enum Program {
 pub(super) struct Seen {
     /// Of each account its balance, and the transfers in its ledger.
     pub(super) accounts: Vec<(i64, Vec<u64>)>,
+    /// The transfers in the one ledger that it has read.
+    pub(super) ledger: Vec<u64>,
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
     /// The job that it has moved.
@@ -76,7 +80,8 @@ impl Program {
     pub(super) fn pick(random: &mut Random, jobs: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNTS);
-        match random.below(100) {
+        match random.below(140) {
+            100.. => Program::Peek { account },
             0..35 => {
                 let to = (account + random.within(1..ACCOUNTS as u64) as usize) % ACCOUNTS;
                 Program::Transfer { from: account, to, amount }
@@ -101,6 +106,7 @@ impl Program {
             Program::Count => (LISTS..MARKS).collect(),
             Program::Mark => (MARKS..KEYS).collect(),
             Program::Deposit { account, .. } => vec![account],
+            Program::Peek { account } => vec![LEDGERS + account],
             Program::Push => vec![LISTS],
             Program::Write { mark } => vec![MARKS + mark],
         }
@@ -152,6 +158,7 @@ impl Program {
                     seen.marks.push((before, version(draft, mark).unwrap_or_default()));
                 }
             }
+            Program::Peek { account } => seen.ledger = ledger(draft, account, around),
             Program::Deposit { .. } | Program::Push | Program::Write { .. } => {}
         }
         seen
