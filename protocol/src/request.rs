@@ -64,7 +64,7 @@ impl<'a> Args<'a> {
 
     /// A copy that outlives the read buffer.
     pub fn to_owned(&self) -> OwnedArgs {
-        self.iter().collect()
+        OwnedArgs::of(self.iter())
     }
 
     /// Bytes of all arguments together.
@@ -144,6 +144,20 @@ pub struct OwnedArgs {
 }
 
 impl OwnedArgs {
+    /// As collecting `items`, with memory that is allocated once.
+    pub fn of<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
+        let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
+        Self { bytes, spans: Vec::with_capacity(items.len()) }.with(items)
+    }
+
+    fn with(mut self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
+        for item in items {
+            let fits = self.push(item.as_ref());
+            debug_assert!(fits, "arguments of one request stay under 4 GiB");
+        }
+        self
+    }
+
     /// The view that commands take.
     pub fn args(&self) -> Args<'_> {
         Args::new(&self.bytes, &self.spans)
@@ -184,12 +198,7 @@ impl OwnedArgs {
 
 impl<A: AsRef<[u8]>> FromIterator<A> for OwnedArgs {
     fn from_iter<I: IntoIterator<Item = A>>(items: I) -> Self {
-        let mut owned = Self::default();
-        for item in items {
-            let fits = owned.push(item.as_ref());
-            debug_assert!(fits, "arguments of one request stay under 4 GiB");
-        }
-        owned
+        Self::default().with(items)
     }
 }
 

@@ -211,9 +211,10 @@ impl Job {
         let mut replies = Vec::with_capacity(self.commands.len());
         for command in &self.commands {
             let checked = if self.is_exec { cx.check("multi", command.args()) } else { Ok(()) };
-            replies.push(match checked {
-                Ok(()) => call(cx, command).await,
-                Err((denied, _)) => no_longer_allowed(denied),
+            replies.push(match (checked, table::resolve(command.args())) {
+                (Ok(()), Ok(row)) => call(cx, row, command).await,
+                (Ok(()), Err(refusal)) => refusal,
+                (Err((denied, _)), _) => no_longer_allowed(denied),
             });
         }
         if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }
@@ -334,12 +335,8 @@ fn raw(bytes: Vec<u8>) -> Reply {
 }
 
 /// Runs one command of a transaction.
-pub async fn call(cx: &Context, arguments: &Arguments) -> Reply {
+pub async fn call(cx: &Context, command: &'static Command, arguments: &Arguments) -> Reply {
     let args = arguments.args();
-    let command = match table::resolve(args) {
-        Ok(command) => command,
-        Err(refusal) => return refusal,
-    };
     let running = async {
         match command.run {
             Run::Task(run) => run(cx, arguments).await.unwrap_or_else(Reply::from),

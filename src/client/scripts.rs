@@ -4,7 +4,6 @@
 //! transaction, and stops whenever it calls a command or has run for a while: others are served meanwhile.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +14,7 @@ use gyre_scripting::{
     ACL_CHECK, Call, Code, Ended, Function, Input, Interpreter, LogLevel, Running, Sha, Source, Step,
 };
 use gyre_storage::Version;
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use crate::client::commands::{Arguments, CommandError, Context, REDIS_VERSION};
@@ -283,7 +283,7 @@ async fn call_command(cx: &Context, words: &[Vec<u8>], is_read_only: bool) -> Re
     {
         return may_call(cx, request);
     }
-    let arguments: Arguments = words.iter().collect();
+    let arguments = Arguments::of(words.iter().map(Vec::as_slice));
     let command = match table::resolve(arguments.args()) {
         Ok(command) => command,
         Err(_) => {
@@ -306,7 +306,7 @@ async fn call_command(cx: &Context, words: &[Vec<u8>], is_read_only: bool) -> Re
     if is_read_only && command.flags.has("write") {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
-    Box::pin(jobs::call(cx, &arguments)).await
+    jobs::call(cx, command, &arguments).await
 }
 
 /// Kept by name: what a node has read of all libraries.

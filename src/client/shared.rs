@@ -1,10 +1,10 @@
 //! What the client connections of a node share, across its workers.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gyre_cluster::channels::Channels;
 use gyre_cluster::tracking::Copies;
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use crate::client::acl::Users;

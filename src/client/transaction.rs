@@ -4,7 +4,6 @@
 //! what they have seen, they run again: so nothing of them may leave before. What is to be told when it is done waits here.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,11 +17,13 @@ use gyre_cluster::modify::Modify;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::transaction::{Around, Draft};
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, UnixMillis, Version};
+use gyre_storage::{Extent, KeyRef, TOUCHED_MAX, UnixMillis, Version};
+use hashbrown::HashMap;
 use tokio::sync::oneshot;
 
 use crate::client::acl::users::{USERS, USERS_DB};
 use crate::client::channels;
+use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, Context};
 use crate::client::errands;
 use crate::client::jobs::{Changed, Job};
@@ -80,35 +81,61 @@ impl Transaction {
 
     /// What it sees of `key`.
     pub async fn read(&self, cx: &Context, key: KeyRef<'_>) -> Outcome {
-        if let Some(record) = self.draft.borrow().get(key) {
-            return Outcome::Record(record.clone());
+        if !self.has_at_hand(cx, key)
+            && let Err(failure) = self.fetch(cx, key).await
+        {
+            return Outcome::Failed(failure);
         }
-        let outcome = self.fetch(cx, KeyRef::at(key.db, key.key, key.position)).await;
-        match &outcome {
-            Outcome::Record(record) => self.draft.borrow_mut().read(key, record.clone()),
-            Outcome::Failed(failure) => self.failure.set(Some(*failure)),
-            _ => {}
-        }
-        outcome
+        Outcome::Record(self.draft.borrow().get(key).cloned().unwrap_or_default())
     }
 
-    async fn fetch(&self, cx: &Context, key: KeyRef<'_>) -> Outcome {
-        let node = cx.node();
-        let is_here = || node.rings.load().present.replicas(key.slot()).contains(&node.id);
-        if !self.is_fresh
-            && is_here()
-            && let Ok(Some(record)) = node.store.try_read(key)
-        {
-            return Outcome::Record(record);
+    /// Reads `keys`, which it is going to need. One after the other they would each wait: for memory, the disk, or another node.
+    pub async fn read_all(
+        &self,
+        cx: &Context,
+        keys: impl Iterator<Item = KeyRef<'_>>,
+    ) -> Result<(), CommandError> {
+        let (keys, mut far) = (Vec::from_iter(keys), Vec::new());
+        for some in keys.chunks(TOUCHED_MAX) {
+            cx.node().store.touch(some.iter().copied());
+            far.extend(some.iter().copied().filter(|key| !self.has_at_hand(cx, *key)));
         }
+        if !far.is_empty() {
+            gather(far, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the draft has `key` now, without anybody having waited.
+    fn has_at_hand(&self, cx: &Context, key: KeyRef<'_>) -> bool {
+        let (node, draft) = (cx.node(), &mut *self.draft.borrow_mut());
+        if draft.get(key).is_some() {
+            return true;
+        }
+        let is_enough = !self.is_fresh && node.rings.load().present.replicas(key.slot()).contains(&node.id);
+        let record = is_enough.then(|| node.store.try_read(key.to(Extent::Whole)).ok().flatten()).flatten();
+        record.map(|record| draft.read(key, record)).is_some()
+    }
+
+    /// Reads `key` into the draft.
+    async fn fetch(&self, cx: &Context, key: KeyRef<'_>) -> Result<(), Failure> {
         let level = if self.is_fresh { cx.levels().read } else { Consistency::One };
-        let level = Level { consistency: level, ..cx.levels().reading() };
-        cx.worker().ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level)).await
+        let (key, level) = (key.to(Extent::Whole), Level { consistency: level, ..cx.levels().reading() });
+        let read =
+            cx.worker().ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level));
+        match read.await {
+            Outcome::Record(record) => self.draft.borrow_mut().read(key, record),
+            Outcome::Failed(failure) => self.failure.set(Some(failure)),
+            other => unreachable!("a read has ended in {other:?}"),
+        }
+        self.failure.get().map_or(Ok(()), Err)
     }
 
     /// Changes `key`, as it sees it.
     pub async fn modify(&self, cx: &Context, key: KeyRef<'_>, modify: &Modify<'_>) -> Outcome {
-        if let Outcome::Failed(failure) = self.read(cx, key).await {
+        if !self.has_at_hand(cx, key)
+            && let Err(failure) = self.fetch(cx, key).await
+        {
             return Outcome::Failed(failure);
         }
         let node = cx.node();
@@ -268,8 +295,8 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
     for tried in 1.. {
         let transaction = Rc::new(Transaction::new(cx.now(), is_fresh));
         if is_fresh {
-            // It will most likely need the same again. One after the other they would take as many rounds.
-            join_all(written.iter().map(|key| transaction.read(&cx, key.key()))).await;
+            // It will most likely need the same again. A failure is kept, and seen below.
+            let _ = transaction.read_all(&cx, written.iter().map(KeyBuf::key)).await;
         }
         let mut replies = Vec::new();
         while let Some(member) = members.get(replies.len()) {
@@ -299,7 +326,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         written = draft.written().map(|(key, ..)| key.clone()).collect();
         match commit(&cx, draft, is_fresh, held).await {
             Outcome::Committed => {
-                if written.iter().any(|key| key.key() == KeyRef::new(USERS_DB, USERS)) {
+                if written.iter().any(|key| (key.key().db, key.key().key) == (USERS_DB, USERS)) {
                     errands::renew_users_everywhere(&cx).await;
                 }
                 for Post { kind, channel, message } in transaction.posts.take() {

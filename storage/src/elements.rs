@@ -20,6 +20,7 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use crate::record::mix;
+use crate::row::{Cell, Row};
 use crate::version::{Hlc, UnixMillis, Version};
 
 pub use chunks::{CHUNK_BYTES, Text};
@@ -201,6 +202,19 @@ impl Elements {
         }
         let new = content.and_then(|content| Element::of_row(place, version, content));
         self.put_over(place, version, new, |known| known < version)
+    }
+
+    /// Takes in `row`, which is of one element or a patch.
+    pub(crate) fn put_row(&mut self, row: &Row<'_>) {
+        match (row.cell, row.body.bytes()) {
+            (Cell::Element { place }, content) => drop(self.put(place, row.version, content)),
+            (_, patch) => {
+                let patch = patch.and_then(|patch| Patch::read(patch, row.version));
+                for PatchedElement { place, version, content } in patch.unwrap_or_default() {
+                    self.put(place, version, content);
+                }
+            }
+        }
     }
 
     /// There is `element` at `place`, or nothing, whatever was there: a command changes a place twice under one version.

@@ -418,6 +418,19 @@ impl Record {
         builder.build()
     }
 
+    /// Takes `row` in. Elements that nobody shares are changed where they are.
+    pub fn add(&mut self, row: &Row<'_>) {
+        let base = self.base();
+        if let (Cell::Patch | Cell::Element { .. }, Some(collection)) = (row.cell, &mut self.elements) {
+            let elements = Arc::make_mut(collection).change();
+            elements.raise_base(base);
+            return elements.put_row(row);
+        }
+        let mut builder = RecordBuilder::from(&*self);
+        builder.add(row);
+        *self = builder.build();
+    }
+
     fn counter_count(&self) -> u16 {
         self.head().get(1..3).and_then(|b| b.try_into().ok()).map_or(0, u16::from_le_bytes)
     }

@@ -1,5 +1,7 @@
 //! The keys that a transaction has locked on a node, or is going to.
 
+use std::collections::BTreeSet;
+
 use gyre_storage::Version;
 
 use super::context::Context;
@@ -53,7 +55,7 @@ impl KeyLocks {
 
     /// Whether the keys of all `parts` are locked.
     pub(super) fn have(&self, parts: &[Part]) -> bool {
-        let locked = self.hashes.get(..self.taken).unwrap_or_default();
+        let locked: BTreeSet<u64> = self.hashes.iter().take(self.taken).copied().collect();
         parts.iter().all(|part| locked.contains(&part.key().hash64()))
     }
 

@@ -7,12 +7,17 @@ use super::{Change, ExpiryChange, Modify, ModifyError, ModifyReply, NewBody, New
 
 const UNKNOWN: Refusal = Refusal::text("ERR the node that leads the key does not know the command");
 
+/// Most commands have no more bytes, and no more words.
+const USUAL_BYTES: usize = 128;
+const USUAL_WORDS: usize = 16;
+
 /// Appends a command as [`Modify::Run`] has them: its name, and its `arguments` but the key.
 pub fn put_command<'a>(
     out: &mut Vec<u8>,
     name: &'a [u8],
     arguments: impl ExactSizeIterator<Item = &'a [u8]>,
 ) {
+    out.reserve(USUAL_BYTES);
     varint::put(out, arguments.len() as u64 + 1);
     for word in std::iter::once(name).chain(arguments) {
         varint::put(out, word.len() as u64);
@@ -23,7 +28,7 @@ pub fn put_command<'a>(
 /// The first of the commands that `bytes` are, and what follows it; `None` if that is none.
 fn take_command(bytes: &[u8]) -> Option<(Vec<&[u8]>, &[u8])> {
     let (count, mut rest) = varint::take(bytes)?;
-    let mut words = Vec::new();
+    let mut words = Vec::with_capacity(USUAL_WORDS);
     for _ in 0..count {
         let (length, after) = varint::take(rest)?;
         let (word, after) = after.split_at_checked(usize::try_from(length).ok()?)?;

@@ -2,10 +2,7 @@
 
 use std::ops::Range;
 
-use gyre_storage::{
-    Cell, Extent, KeyRef, KeysPage, LiveKey, Record, RecordBuilder, Row, SlotSet, UnixMillis, Version,
-    parse_integer,
-};
+use gyre_storage::{Extent, KeyRef, KeysPage, LiveKey, Record, SlotSet, UnixMillis, Version, parse_integer};
 use hashbrown::HashTable;
 
 use super::Part;
@@ -89,8 +86,13 @@ impl Draft {
         if let Some(row) = change.row {
             let version = (around.stamp)(drafted.present.newest_version());
             let row = row.row(key, version);
-            drafted.present = with(&drafted.present, &row);
-            drafted.rows = with(&drafted.rows, &row);
+            drafted.present.add(&row);
+            if drafted.present.is_plain() {
+                // That is just this row.
+                drafted.rows = drafted.present.clone();
+            } else {
+                drafted.rows.add(&row);
+            }
         }
         Ok(change.reply)
     }
@@ -145,17 +147,6 @@ impl Draft {
 fn is_number(record: &Record) -> bool {
     let string = record.register().and_then(|register| register.value);
     record.counters().next().is_some() || string.is_some_and(|string| parse_integer(string).is_some())
-}
-
-/// `record` with `row`.
-fn with(record: &Record, row: &Row<'_>) -> Record {
-    if record.is_plain() && (row.cell == Cell::Register || record.is_absent()) && row.version > record.base()
-    {
-        return Record::of_row(row);
-    }
-    let mut builder = RecordBuilder::from(record);
-    builder.add(row);
-    builder.build()
 }
 
 #[cfg(test)]

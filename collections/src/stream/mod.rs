@@ -81,7 +81,8 @@ fn xadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     if !require(key)? && !may_create {
         return Ok(Answer::Nil);
     }
-    let (last, rank) = (Head::of(key).last, key.rank());
+    // An order is asked for before the first change: afterwards that takes a copy.
+    let (Head { last, added, .. }, rank) = (Head::of(key), key.rank());
     if last == Id::MAX {
         return Err(Refusal::text(
             "ERR The stream has exhausted the last possible ID, unable to add more items",
@@ -95,13 +96,13 @@ fn xadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let id = id.ok_or(Refusal::text(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
-    entry::add(key, id, rest);
     Head::change(key, rank, |head| {
         head.last = id;
         head.added = head.added.wrapping_add(1);
     });
+    entry::add(key, id, rest);
     if let Some(trim) = trim {
-        trim.run(key);
+        trim.run(key, added.wrapping_add(1));
     }
     Ok(Answer::Bytes(id.text()))
 }
@@ -181,7 +182,7 @@ fn xtrim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     if !require(key)? {
         return Ok(Answer::Integer(0));
     }
-    Ok(Answer::count(trim.map_or(0, |trim| trim.run(key))))
+    Ok(Answer::count(trim.map_or(0, |trim| trim.run(key, Head::of(key).added))))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.

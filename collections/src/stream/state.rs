@@ -100,7 +100,7 @@ impl Head {
     pub(super) fn change(key: &mut Draft, rank: u8, change: impl FnOnce(&mut Head)) {
         let mut head = Head::all(key).find(|(known, _)| *known == rank).unwrap_or_default().1;
         change(&mut head);
-        let mut value = Vec::new();
+        let mut value = Vec::with_capacity(size_of::<Head>());
         put_id(&mut value, head.last);
         put_id(&mut value, head.deleted);
         varint::put(&mut value, head.added);

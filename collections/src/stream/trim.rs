@@ -99,8 +99,8 @@ impl Options {
 }
 
 impl Trim {
-    /// Removes what does not stay. Answers how many entries that were.
-    pub(super) fn run(self, key: &mut Draft) -> usize {
+    /// Removes what does not stay of a stream to which so many entries were `added`. Answers how many entries that were.
+    pub(super) fn run(self, key: &mut Draft, added: u64) -> usize {
         let length = key.len(Kind::Entry);
         let surplus = match self.stays {
             Stays::Last(most) => length.saturating_sub(most),
@@ -108,8 +108,11 @@ impl Trim {
         };
         let count = match self.most {
             None => surplus,
-            Some(most) => whole_nodes(key, length, surplus.min(most)),
+            Some(most) => whole_nodes(added, length, surplus.min(most)),
         };
+        if count == 0 {
+            return 0;
+        }
         let places: Vec<Place> = key.iter(Kind::Entry, 0).take(count).map(|entry| entry.place).collect();
         key.remove_all(places);
         count
@@ -117,14 +120,14 @@ impl Trim {
 }
 
 /// How many entries the first of Redis's nodes has: it has lost what was removed before.
-fn first_node(key: &Draft) -> usize {
-    let removed = Head::of(key).added.saturating_sub(key.len(Kind::Entry) as u64) % NODE as u64;
+fn first_node(added: u64, length: usize) -> usize {
+    let removed = added.saturating_sub(length as u64) % NODE as u64;
     NODE - usize::try_from(removed).unwrap_or(0)
 }
 
 /// How many entries Redis would remove of `surplus`: it keeps them in nodes, and removes whole ones.
-fn whole_nodes(key: &Draft, length: usize, surplus: usize) -> usize {
-    let first = first_node(key);
+fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
+    let first = first_node(added, length);
     match surplus.checked_sub(first) {
         _ if surplus == length => length,
         Some(more) => first + more / NODE * NODE,
@@ -135,5 +138,9 @@ fn whole_nodes(key: &Draft, length: usize, surplus: usize) -> usize {
 /// How many nodes Redis would have.
 pub(super) fn nodes(key: &Draft) -> usize {
     let length = key.len(Kind::Entry);
-    if length == 0 { 0 } else { 1 + length.saturating_sub(first_node(key)).div_ceil(NODE) }
+    if length == 0 {
+        0
+    } else {
+        1 + length.saturating_sub(first_node(Head::of(key).added, length)).div_ceil(NODE)
+    }
 }

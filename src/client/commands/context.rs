@@ -345,19 +345,18 @@ impl Context {
 
     /// A read-modify-write, serialised on the key's first live replica, at the connection's levels.
     pub async fn modify(&self, db: u8, key: &[u8], modify: &Modify<'_>) -> Result<ModifyReply, CommandError> {
-        let reply = self.ask_leader(db, key, modify).await?;
-        self.changed(KeyRef::new(db, key), UNKNOWN).await;
+        let key = KeyRef::new(db, key);
+        let reply = self.ask_leader(key, modify).await?;
+        self.changed(key, UNKNOWN).await;
         Ok(reply)
     }
 
     /// The same of what changes nothing.
     pub async fn ask_leader(
         &self,
-        db: u8,
-        key: &[u8],
+        key: KeyRef<'_>,
         modify: &Modify<'_>,
     ) -> Result<ModifyReply, CommandError> {
-        let key = KeyRef::new(db, key);
         let outcome = match &self.transaction {
             Some(transaction) => transaction.modify(self, key, modify).await,
             None => {

@@ -10,7 +10,7 @@ use gyre_collections::{
     Answer as Said, Draft, End, Refusal, Stored, find, find_many, places, replacement, stream,
 };
 use gyre_protocol::Reply;
-use gyre_storage::{Kind, Record, UnixMillis};
+use gyre_storage::{KeyRef, Kind, Record, UnixMillis};
 
 use crate::client::commands::gather::gather;
 use crate::client::commands::options::integer;
@@ -56,7 +56,7 @@ fn run_on(draft: &mut Draft, name: &[u8], words: &[&[u8]]) -> Result<Said, Comma
 /// The collection is large, and not at hand: its leader runs the command, and waits for it.
 async fn read_there(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Answer {
     let commands = command(name, words);
-    answer(cx.ask_leader(cx.db(), key, &Modify::Run { commands: &commands }).await?).map(reply)
+    answer(cx.ask_leader(KeyRef::new(cx.db(), key), &Modify::Run { commands: &commands }).await?).map(reply)
 }
 
 /// What `key` has.

@@ -1,11 +1,9 @@
 //! String commands on several keys, wherever these are: MGET, MSET, MSETNX.
 //!
-//! MGET and MSET take each key by itself. MSETNX is a transaction.
-
-use std::collections::HashMap;
+//! MGET takes each key by itself. The others are transactions.
 
 use gyre_protocol::Reply;
-use gyre_storage::View;
+use gyre_storage::{KeyRef, View};
 
 use crate::client::commands::gather::gather;
 use crate::client::commands::value::exists;
@@ -24,17 +22,16 @@ pub async fn mget(cx: &Context, args: &Arguments) -> Answer {
 
 /// `MSET key value …`.
 pub async fn mset(cx: &Context, args: &Arguments) -> Answer {
-    let pairs = pairs(args, MSET_ARITY)?;
-    gather(pairs, |(key, value)| cx.write(cx.db(), key, Some(value), None)).await?;
+    set_all(cx, pairs(args, MSET_ARITY)?).await?;
     Ok(Reply::Ok)
 }
 
 /// `MSETNX key value …`: all or nothing.
 pub async fn msetnx(cx: &Context, args: &Arguments) -> Answer {
     let pairs = pairs(args, MSETNX_ARITY)?;
-    let is_any_there = gather(pairs.iter(), |(key, _)| exists(cx, key)).await?.contains(&true);
+    let is_any_there = gather(pairs.clone(), |(key, _)| exists(cx, key)).await?.contains(&true);
     if !is_any_there {
-        gather(pairs, |(key, value)| cx.write(cx.db(), key, Some(value), None)).await?;
+        set_all(cx, pairs).await?;
     }
     Ok(Reply::Integer((!is_any_there).into()))
 }
@@ -45,29 +42,21 @@ const MSETNX_ARITY: CommandError = CommandError::text("ERR wrong number of argum
 /// A key and its value.
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
-/// The pairs of an MSET; of a key that occurs twice the last.
-fn pairs(args: &Arguments, wrong_arity: CommandError) -> Result<Vec<Pair<'_>>, CommandError> {
-    if args.len().is_multiple_of(2) {
-        return Err(wrong_arity);
-    }
-    let all = || args.from(1).step_by(2).zip(args.from(2).step_by(2));
-    let last: HashMap<&[u8], usize> = all().enumerate().map(|(index, (key, _))| (key, index)).collect();
-    Ok(all()
-        .enumerate()
-        .filter(|(index, (key, _))| last.get(key) == Some(index))
-        .map(|(_, pair)| pair)
-        .collect())
+fn pairs(
+    args: &Arguments,
+    wrong_arity: CommandError,
+) -> Result<impl Iterator<Item = Pair<'_>> + Clone, CommandError> {
+    let pairs = args.from(1).step_by(2).zip(args.from(2).step_by(2));
+    if args.len().is_multiple_of(2) { Err(wrong_arity) } else { Ok(pairs) }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_last_value_of_a_repeated_key_counts() {
-        let args: Arguments = "MSET a 1 b 2 a 3".split(' ').map(str::as_bytes).collect();
-        assert_eq!(pairs(&args, MSET_ARITY).unwrap(), [(&b"b"[..], &b"2"[..]), (b"a", b"3")]);
-        let odd: Arguments = "MSET a 1 b".split(' ').map(str::as_bytes).collect();
-        assert_eq!(pairs(&odd, MSET_ARITY), Err(MSET_ARITY));
+/// In their order: of a key that occurs twice the last value counts.
+async fn set_all(cx: &Context, pairs: impl Iterator<Item = Pair<'_>> + Clone) -> Result<(), CommandError> {
+    if let Some(transaction) = cx.transaction() {
+        transaction.read_all(cx, pairs.clone().map(|(key, _)| KeyRef::new(cx.db(), key))).await?;
     }
+    for (key, value) in pairs {
+        cx.write(cx.db(), key, Some(value), None).await?;
+    }
+    Ok(())
 }

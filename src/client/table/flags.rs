@@ -3,19 +3,43 @@
 /// Some of the words there are for one of these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Words {
-    /// Separated by spaces.
-    text: &'static str,
+    /// A bit for each of those below.
+    bits: u32,
     /// All there are, in the order in which `COMMAND` prints them.
     known: &'static [&'static str],
 }
 
 impl Words {
+    /// Those that `text` has, separated by spaces. A row with an unknown word does not compile.
+    #[expect(clippy::indexing_slicing, reason = "it runs while the table is compiled")]
+    const fn of(text: &str, known: &'static [&'static str]) -> Words {
+        let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
+        while !rest.is_empty() {
+            assert!(index < known.len(), "a word is unknown");
+            match rest.split_at_checked(known[index].len()) {
+                Some((word, after @ ([] | [b' ', ..])))
+                    if word.eq_ignore_ascii_case(known[index].as_bytes()) =>
+                {
+                    (rest, bits, index) = (after.trim_ascii_start(), bits | 1 << index, 0);
+                }
+                _ => index += 1,
+            }
+        }
+        Words { bits, known }
+    }
+
+    #[inline]
     pub fn has(self, word: &str) -> bool {
-        self.text.split(' ').any(|own| own == word)
+        self.iter().any(|own| own == word)
     }
 
     pub fn iter(self) -> impl Iterator<Item = &'static str> {
-        self.known.iter().copied().filter(move |word| self.has(word))
+        let mut bits = self.bits;
+        std::iter::from_fn(move || {
+            let word = self.known.get(bits.trailing_zeros() as usize)?;
+            bits &= bits - 1;
+            Some(*word)
+        })
     }
 }
 
@@ -42,7 +66,7 @@ pub(super) const fn flags(text: &'static str) -> Words {
         "movablekeys",
         "allow_busy",
     ];
-    Words { text, known }
+    Words::of(text, known)
 }
 
 /// All ACL categories.
@@ -72,7 +96,7 @@ pub(super) const CATEGORIES: &[&str] = &[
 
 /// ACL categories of a command.
 pub(super) const fn categories(text: &'static str) -> Words {
-    Words { text, known: CATEGORIES }
+    Words::of(text, CATEGORIES)
 }
 
 /// What a command does to the keys of one [`super::KeySpec`]: reads (`RO`), changes (`RW`), overwrites (`OW`) or removes
@@ -91,20 +115,5 @@ pub(super) const fn key_flags(text: &'static str) -> Words {
         "incomplete",
         "variable_flags",
     ];
-    Words { text, known }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::client::table::all;
-
-    #[test]
-    fn rows_have_known_words_only() {
-        for command in all() {
-            let of_keys = command.keys.iter().map(|spec| spec.flags);
-            for words in of_keys.chain([command.flags, command.categories]) {
-                assert_eq!(words.text.split_whitespace().count(), words.iter().count(), "{}", command.name);
-            }
-        }
-    }
+    Words::of(text, known)
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::Entry;
 use crate::census::Change;
 use crate::counted::Counted;
-use crate::elements::{Elements, Patch, PatchedElement};
+use crate::elements::Elements;
 use crate::record::Collection;
-use crate::row::{Cell, Row};
+use crate::row::Row;
 
 /// Takes `row`, which is of elements, into the entry. Answers what that makes of the key.
 pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, counted: &Counted) -> Change {
@@ -18,15 +18,7 @@ pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, counted: &Counted) -> Chan
     let elements = Arc::make_mut(entry.collection.get_or_insert_with(new)).change();
     // What was flushed is dropped once, not left out by each reader.
     elements.raise_base(base);
-    match (row.cell, row.body.bytes()) {
-        (Cell::Element { place }, content) => drop(elements.put(place, row.version, content)),
-        (_, patch) => {
-            let patch = patch.and_then(|patch| Patch::read(patch, row.version));
-            for PatchedElement { place, version, content } in patch.unwrap_or_default() {
-                elements.put(place, version, content);
-            }
-        }
-    }
+    elements.put_row(row);
     if elements.is_empty() {
         entry.collection = None;
     }

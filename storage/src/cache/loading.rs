@@ -34,7 +34,7 @@ impl Loading {
         if let Some(loaded) = self.0.lock().as_mut().filter(|loaded| loaded.hash == hash)
             && loaded.key.split_first() == Some((&row.key.db, row.key.key))
         {
-            loaded.missed = loaded.missed.merge(&Record::of_row(row));
+            loaded.missed.add(row);
         }
     }
 }

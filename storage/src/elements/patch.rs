@@ -59,6 +59,7 @@ impl Patch {
 
     /// There is an element at `place`.
     pub fn put(&mut self, place: Place, name: &[u8], value: &[u8]) {
+        self.0.reserve(2 * size_of::<Place>() + name.len() + value.len());
         self.place(place);
         let name_bytes = name.len() as u64;
         varint::put(&mut self.0, (varint::length(name_bytes) + name.len() + value.len() + 1) as u64);

@@ -6,8 +6,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// Items of a leaf, and children of a branch, at most.
-const NODE_MAX: usize = 64;
+/// Items of a leaf, and children of a branch, at most. One more, with which it is split, makes a power of two.
+const NODE_MAX: usize = 63;
 /// What is guessed at is multiplied by a length: there must be room for that.
 const DROPPED_BITS: u32 = 8;
 /// Neighbours that have no more together become one.
@@ -28,7 +28,8 @@ pub(crate) trait Key: Ord + Clone + Debug {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Sequence<T: Item> {
-    root: Arc<Node<T>>,
+    /// `None` if it never had an item: every record that is put together has some of these.
+    root: Option<Arc<Node<T>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -104,18 +105,18 @@ impl<'k, T: Item> Search<'k, T> {
 
 impl<T: Item> Default for Sequence<T> {
     fn default() -> Sequence<T> {
-        Sequence { root: Arc::new(Node::Leaf(Vec::new())) }
+        Sequence { root: None }
     }
 }
 
 impl<T: Item> Sequence<T> {
     pub(crate) fn len(&self) -> usize {
-        self.root.len()
+        self.root.as_deref().map_or(0, Node::len)
     }
 
     /// The item that has `key`.
     pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
-        let (mut node, mut search) = (&*self.root, Search::new(key));
+        let (mut node, mut search) = (self.root.as_deref()?, Search::new(key));
         loop {
             match node {
                 Node::Leaf(items) => {
@@ -134,7 +135,7 @@ impl<T: Item> Sequence<T> {
 
     /// How many items come before the first for whose key `is_before` does not hold. It must hold for all before that, and for none after.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T::Key) -> bool) -> usize {
-        let (mut node, mut passed) = (&*self.root, 0);
+        let (Some(mut node), mut passed) = (self.root.as_deref(), 0) else { return 0 };
         loop {
             match node {
                 Node::Leaf(items) => return passed + items.partition_point(|item| is_before(item.key())),
@@ -150,7 +151,7 @@ impl<T: Item> Sequence<T> {
 
     /// The item that has `rank` others before it.
     pub(crate) fn nth(&self, rank: usize) -> Option<&T> {
-        let (mut node, mut left) = (&*self.root, rank);
+        let (mut node, mut left) = (self.root.as_deref()?, rank);
         loop {
             match node {
                 Node::Leaf(items) => return items.get(left),
@@ -168,8 +169,8 @@ impl<T: Item> Sequence<T> {
 
     /// The items from the one on that has `rank` others before it.
     pub(crate) fn iter_from(&self, rank: usize) -> Iter<'_, T> {
-        let (mut node, mut left) = (&*self.root, rank);
-        let mut above = Vec::new();
+        let (mut left, mut above) = (rank, Vec::new());
+        let Some(mut node) = self.root.as_deref() else { return Iter { leaf: [].iter(), above } };
         loop {
             match node {
                 Node::Leaf(items) => {
@@ -194,22 +195,23 @@ impl<T: Item> Sequence<T> {
     /// Puts in `item`. Answers the one that had its key.
     pub(crate) fn put(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
-        let (former, right) = Arc::make_mut(&mut self.root).put(item, Search::new(&key));
+        let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
+        let (former, right) = Arc::make_mut(root).put(item, Search::new(&key));
         if let Some(right) = right {
-            let left = Child::of(std::mem::take(self).root);
-            self.root = Arc::new(Node::Branch(left.into_iter().chain([right]).collect()));
+            let left = Child::of(Arc::clone(root));
+            *root = Arc::new(Node::Branch(left.into_iter().chain([right]).collect()));
         }
         former
     }
 
     /// Takes out the item that has `key`, which must be there: else nodes are copied for nothing.
     pub(crate) fn remove(&mut self, key: &T::Key) -> Option<T> {
-        let root = Arc::make_mut(&mut self.root);
+        let root = Arc::make_mut(self.root.as_mut()?);
         let removed = root.remove(Search::new(key));
         if let Node::Branch(children) = root
             && let [only] = &children[..]
         {
-            self.root = Arc::clone(&only.node);
+            self.root = Some(Arc::clone(&only.node));
         }
         removed
     }
@@ -230,7 +232,7 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
                 level.extend(Child::of(Arc::new(Node::Branch(children.by_ref().take(NODE_MAX).collect()))));
             }
         }
-        level.pop().map_or_else(Sequence::default, |root| Sequence { root: root.node })
+        Sequence { root: level.pop().map(|root| root.node) }
     }
 }
 
@@ -264,6 +266,10 @@ impl<T: Item> Node<T> {
                 let (at, is_there) = search.item(items);
                 if is_there && let Some(former) = items.get_mut(at) {
                     return (Some(std::mem::replace(former, item)), None);
+                }
+                if items.len() >= MERGED_MAX {
+                    // Else it would double beyond what a node ever has.
+                    items.reserve_exact(NODE_MAX + 1 - items.len());
                 }
                 items.insert(at, item);
                 (items.len() > NODE_MAX).then(|| Node::Leaf(items.split_off(split_at(at, items.len()))))
@@ -309,9 +315,13 @@ impl<T: Item> Node<T> {
     }
 }
 
-/// Where a node of `len` that is too long is split after something was put in `at`. Who appends leaves full nodes behind.
+/// Where a node of `len` that is too long is split after something was put in `at`. Who adds at either end leaves full nodes behind.
 fn split_at(at: usize, len: usize) -> usize {
-    if at + 1 >= len { NODE_MAX } else { NODE_MAX / 2 }
+    match at {
+        0 => 1,
+        _ if at + 1 >= len => NODE_MAX,
+        _ => len / 2,
+    }
 }
 
 /// Makes one of the child `at` and its neighbour if both have little.

@@ -8,7 +8,7 @@ use super::{
     COUNTER_BYTES, CounterCell, EXPIRY, FORM_SHIFT, HEAD_BYTES, REGISTER, Record, Register, SIBLINGS,
     TOMBSTONE, put_version,
 };
-use crate::elements::{Elements, Patch, PatchedElement, Place};
+use crate::elements::{Elements, Place};
 use crate::row::{Body, Cell, Form, Row};
 use crate::version::Version;
 
@@ -46,16 +46,7 @@ impl<'a> RecordBuilder<'a> {
             (Cell::Siblings { actor }, Body::Siblings { base, set }) => {
                 self.add_siblings(actor, row.version, base, Cow::Borrowed(set));
             }
-            (Cell::Element { place }, body) => {
-                self.add_element(place, row.version, body.bytes());
-            }
-            (Cell::Patch, Body::Value(patch)) => {
-                for PatchedElement { place, version, content } in
-                    Patch::read(patch, row.version).unwrap_or_default()
-                {
-                    self.elements.put(place, version, content);
-                }
-            }
+            (Cell::Element { .. } | Cell::Patch, _) => self.elements.put_row(row),
             // Not a row.
             _ => {}
         }
