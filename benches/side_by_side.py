@@ -3,7 +3,7 @@
 
 All servers run all the time; rounds are interleaved, so that whatever else the machine does hits all alike, and a
 measurement begins when the servers are idle. Every key is loaded first: each GET hits. The tests are those
-of redis-benchmark without arguments; what it spreads over keys or elements if told so is measured so, and also on one
+of redis-benchmark without arguments, and YCSB's; what it spreads over keys or elements if told so is measured so, and also on one
 ("set 1"), as people first run it. Results are medians over the
 rounds: throughput and its ratio to Redis, p50 and p99, CPU seconds and context switches per million operations of
 all server processes, peak memory. Prints a table, writes JSON and an SVG.
@@ -20,7 +20,7 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from side import measure, report  # noqa: E402
+from side import measure, report, ycsb  # noqa: E402
 from side.systems import DEFAULT_SYSTEMS, ROOT, SPREAD, SYSTEMS, TESTS, Gyre, load  # noqa: E402
 
 VALUE_BYTES = 64
@@ -43,6 +43,8 @@ def main():
         for name, system in running.items():
             started = time.monotonic()
             load(system.port, options.keys, VALUE_BYTES)
+            if ycsb.WORKLOADS.keys() & set(options.only) & set(system.tests):
+                ycsb.load(system.port)
             print(f"loaded {options.keys:,} keys into {name} in {time.monotonic() - started:.1f} s", flush=True)
         rounds = run_rounds(running, cases, options)
         peaks = {name: measure.peak_bytes(system.pids) for name, system in running.items()}

@@ -2,16 +2,20 @@
 
 import csv
 import glob
+import math
 import os
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
+
+from . import ycsb
 
 CLIENTS = 50
 RUN_TIMEOUT_SECONDS = 600
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 IDLE_SECONDS_MAX = 20.0
-IDLE_LOOK_SECONDS = 0.25
-IDLE_SHARE = 0.05
+IDLE_LOOK_SECONDS = 0.1
+IDLE_SHARE = 0.15
 
 
 def cpu_seconds(pids):
@@ -71,14 +75,29 @@ RANGE_REQUESTS_SHARE = 10
 def run(port, pids, test, pipeline, requests, keys, value_bytes):
     """Runs one test of redis-benchmark; answers its figures and the servers' costs. `keys` is 0 for a single one."""
     name = test.split()[0]
+    if name in ycsb.WORKLOADS:
+        return mixed(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
     requests //= RANGE_REQUESTS_SHARE if name in RANGES else 1
     what = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
     return benchmark(port, pids, requests, keys, ["-d", str(value_bytes), "-P", str(pipeline), *what])
 
 
-def benchmark(port, pids, requests, keys, what):
+def mixed(port, pids, requests, pipeline, workload):
+    """Runs the commands of a workload side by side. It takes as long as the slowest; latencies are the worst."""
+    def part(share, command):
+        what = ["-P", str(pipeline), *command]
+        run = benchmark(port, pids, round(requests * share), ycsb.RECORDS, what, math.ceil(CLIENTS * share))
+        costs = {name: value * share for name, value in run.items() if name.endswith("per_million")}
+        return run | costs | {"rps": run["rps"] / share}
+
+    with ThreadPoolExecutor() as pool:
+        parts = list(pool.map(part, *zip(*workload)))
+    return {name: (min if name == "rps" else max)(part[name] for part in parts) for name in parts[0]}
+
+
+def benchmark(port, pids, requests, keys, what, clients=CLIENTS):
     """Runs redis-benchmark with the options, or the command, that `what` are."""
-    command = ["redis-benchmark", "-p", str(port), "-c", str(CLIENTS), "-n", str(requests), "--csv"]
+    command = ["redis-benchmark", "-p", str(port), "-c", str(clients), "-n", str(requests), "--csv"]
     command += ["-r", str(keys)] if keys else []
     command += what
     cpu, switches = cpu_seconds(pids), context_switches(pids)

@@ -15,15 +15,17 @@ sys.path.insert(0, os.path.join(ROOT, "compat"))
 from harness.resp import wait_until  # noqa: E402
 from harness.servers import GyreCluster, Process, answers, free_ports  # noqa: E402
 
+from . import ycsb  # noqa: E402
+
 READY_SECONDS = 60.0
 BATCH_KEYS = 500
 LOAD_TIMEOUT_SECONDS = 120.0
 
 
-# Those of redis-benchmark without arguments. Ranges are read before the list is emptied.
+# Those of redis-benchmark without arguments, and of YCSB. Ranges are read before the list is emptied.
 TESTS = (
     "ping_inline", "ping_mbulk", "set", "get", "incr", "lpush", "rpush", "lrange_100", "lrange_300", "lrange_500",
-    "lrange_600", "lpop", "rpop", "sadd", "hset", "spop", "zadd", "zpopmin", "mset",
+    "lrange_600", "lpop", "rpop", "sadd", "hset", "spop", "zadd", "zpopmin", "mset", *ycsb.WORKLOADS,
 )  # fmt: skip
 # What -r spreads over many keys, or over many elements.
 SPREAD = ("set", "get", "incr", "sadd", "hset", "zadd", "mset")
