@@ -52,6 +52,7 @@ nightly: test ## what takes too long for every change: all deliberate bugs, purg
 	$(BLACKBOX) --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
 	tests/models/changes.py
+	tests/mutants.py
 
 check: deps lint unit ## what every commit must pass: format, lints, unit and property tests, benchmarks that run
 
@@ -103,7 +104,7 @@ jobs: build ## real frameworks (Celery, BullMQ, Socket.IO, …) do their jobs wi
 
 jobs-long: build ## the same with 10,000 jobs each, then while nodes are killed
 	python3 compat/jobs.py --binary $(GYRE) --jobs 10000
-	python3 compat/jobs.py --binary $(GYRE) --kill
+	python3 compat/jobs.py --binary $(GYRE) --jobs 10000 --kill
 
 commands: build ## write docs/compatibility.md: which commands of Redis there are
 	python3 compat/commands.py --binary $(GYRE)
