@@ -214,7 +214,7 @@ impl Node {
             && let Some(known) = &mut changes.known
         {
             // Under a mutation there are some.
-            known.retain(|change| !repaired.contains(&change.hash));
+            known.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAt { node: self.index, worker: CONTROLLING_WORKER };
         let Env { queue, random, network, names, .. } = env;
