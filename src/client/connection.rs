@@ -8,9 +8,11 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use gyre_cluster::time::MonoMicros;
+use gyre_protocol::Limits;
 use tokio::sync::Notify;
 use tokio_util::io::poll_read_buf;
 
+use crate::client::access::Standing;
 use crate::client::patience::Unread;
 use crate::client::session::Session;
 use crate::config::Config;
@@ -186,6 +188,19 @@ async fn read_some(connection: &Connection, read: &mut Reader) -> io::Result<usi
 }
 
 impl Session {
+    /// How long its requests may be.
+    pub(super) fn limits(&self, config: &Config) -> Limits {
+        if self.settings.standing != Standing::LoggedOut {
+            Limits {
+                bulk_bytes_max: config.proto_max_bulk_len,
+                request_bytes_max: config.proto_max_bulk_len.saturating_add(config.client_query_buffer_limit),
+                ..Limits::DEFAULT
+            }
+        } else {
+            Limits::UNAUTHENTICATED
+        }
+    }
+
     /// Makes room in the read buffer for what the request at hand still needs, and gives an oversized one back.
     fn make_room(&mut self) {
         // An announced length alone must not take memory: before much has arrived there is room for as much again.

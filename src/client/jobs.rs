@@ -14,7 +14,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::tracking::UNKNOWN;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
-use gyre_storage::{KeyRef, Record, UnixMillis, Version};
+use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
 use crate::client::acl::{Denied, User};
@@ -32,6 +32,9 @@ const UNKNOWN_END: CommandError = CommandError::Cluster(Failure::Timeout { neede
 
 /// How often whoever waits for a long job hears that it goes on.
 const SIGN_EVERY: Duration = Duration::from_millis(500);
+
+/// The clocks of nodes differ by less.
+const CLOCKS_DIFFER_MS: u64 = 2_000;
 
 /// Commands to be done as one.
 #[derive(Clone, Debug, PartialEq)]
@@ -71,13 +74,18 @@ pub struct Watched {
     pub db: u8,
     pub key: Vec<u8>,
     digest: u64,
+    /// A newer row is a change, though it may leave the digest as it was: an element has come and gone.
+    newest: Hlc,
     was_there: bool,
 }
 
 impl Watched {
     /// `key` was `record` at `now`.
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> Watched {
-        Watched { db, key: key.to_vec(), digest: record.digest(), was_there: record.is_live(now) }
+        // Replicas with one digest may know different deletions. An old one that is not known here must not fail every EXEC.
+        let newest =
+            record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCKS_DIFFER_MS)));
+        Watched { db, key: key.to_vec(), digest: record.digest(), newest, was_there: record.is_live(now) }
     }
 
     /// Whether it has not been touched, nor has expired. `horizon`: by which its database was flushed last.
@@ -86,8 +94,10 @@ impl Watched {
             return false;
         }
         // A flush, or the end of an earlier deletion's record, does nothing to a key that is not there.
-        let is_void = !self.was_there && (record.is_absent() || record.base() == horizon);
-        is_void || record.digest() == self.digest
+        let is_void = !self.was_there && (record.is_absent() || record.newest_version() == horizon);
+        is_void
+            || record.digest() == self.digest
+                && record.elements().is_none_or(|all| all.newest().hlc <= self.newest)
     }
 }
 
@@ -233,8 +243,8 @@ impl Job {
             self.user.as_ref().map_or_else(Vec::new, |name| [b"=", name.as_slice()].concat()),
             u8::from(self.changed.is_some()).to_string().into_bytes(),
         ];
-        for Watched { db, key, digest, was_there } in &self.watched {
-            let numbers = [u64::from(*db), *digest, u64::from(*was_there)];
+        for Watched { db, key, digest, newest, was_there } in &self.watched {
+            let numbers = [u64::from(*db), *digest, u64::from(*was_there), newest.0];
             head.push(key.clone());
             head.extend(numbers.map(|number| number.cast_signed().to_string().into_bytes()));
         }
@@ -260,13 +270,14 @@ impl Job {
         let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
         let mut watched = Vec::new();
         let user = head.get(6).strip_prefix(b"=").map(<[u8]>::to_vec);
-        for at in (8..head.len()).step_by(4) {
+        for at in (8..head.len()).step_by(5) {
             let number = |index| integer(head.get(index)).map(i64::cast_unsigned);
             watched.push(Watched {
                 db: byte(at + 1)?,
                 key: head.get(at).to_vec(),
                 digest: number(at + 2)?,
                 was_there: number(at + 3)? == 1,
+                newest: Hlc(number(at + 4)?),
             });
         }
         let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
@@ -411,7 +422,6 @@ async fn with_signs(
 mod tests {
     use super::*;
     use gyre_cluster::level::{Consistency, Quorums};
-    use gyre_storage::Hlc;
 
     #[test]
     fn a_job_survives_the_way_to_its_leader() {

@@ -13,7 +13,7 @@ use gyre_protocol::Reply;
 use gyre_scripting::{
     ACL_CHECK, Call, Code, Ended, Function, Input, Interpreter, LogLevel, Running, Sha, Source, Step,
 };
-use gyre_storage::Version;
+use gyre_storage::{KeyRef, Version};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
@@ -327,7 +327,14 @@ pub struct Library {
 /// All libraries as they are now.
 pub async fn libraries(cx: &Context) -> Result<Rc<Libraries>, CommandError> {
     let outside = cx.outside();
-    let record = outside.read(FUNCTIONS_DB, LIBRARIES).await?;
+    // A transaction sees what it has loaded itself. Else they are no part of it: all that call functions would hold each other up.
+    let own = cx
+        .transaction()
+        .and_then(|own| own.draft.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES)).cloned());
+    let record = match own {
+        Some(record) => record,
+        None => outside.read(FUNCTIONS_DB, LIBRARIES).await?,
+    };
     let present = Rc::clone(&cx.connections().libraries.borrow());
     if present.digest == record.digest() {
         return Ok(present);

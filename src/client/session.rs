@@ -13,9 +13,8 @@ use gyre_cluster::coordinator::Tag;
 use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::tracking::Outdated;
-use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_word};
+use gyre_protocol::{Args, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_word};
 
-use crate::client::access::Standing;
 use crate::client::acknowledgements::Acknowledgements;
 use crate::client::batch::Batch;
 use crate::client::channels;
@@ -148,10 +147,13 @@ impl Session {
     }
 
     /// Whether more is to be read from the client. While replies wait for it that goes on, since it may be one that sends
-    /// everything before it reads; but only until `buffer_bytes_max` have come that cannot begin.
+    /// everything before it reads; but only until `buffer_bytes_max` have come that cannot begin. Likewise while a command
+    /// blocks: only who reads learns that the client is gone.
     pub fn takes_input(&self, buffer_bytes_max: usize) -> bool {
-        let is_open = !self.ended && !self.input_ended && matches!(self.stall, None | Some(Stall::Room));
-        is_open && !self.is_full(buffer_bytes_max)
+        let is_patient = |stall| stall == Stall::Room || self.entry.is_blocked();
+        let has_room =
+            self.stall.is_none_or(|stall| is_patient(stall) && self.buffer.len() < buffer_bytes_max);
+        !self.ended && !self.input_ended && has_room
     }
 
     /// Whether `buffer_bytes_max` have come that cannot begin before the client takes replies.
@@ -192,7 +194,7 @@ impl Session {
             }
             let parsed = match self.parsed.take() {
                 Some(consumed) => Ok(Parsed::Request { consumed }),
-                None => parser.parse(&buffer, &self.limits(turn)),
+                None => parser.parse(&buffer, &self.limits(turn.config)),
             };
             match parsed {
                 Ok(Parsed::Request { consumed }) if consumed >= LONG_REQUEST_BYTES => {
@@ -322,19 +324,6 @@ impl Session {
     /// Learns that write `sequence` has come to rest with `acked` replicas (for WAIT).
     pub fn settled(&mut self, sequence: u32, acked: usize) {
         self.acknowledgements.settled(sequence, acked);
-    }
-
-    fn limits(&self, turn: &Turn<'_>) -> Limits {
-        let config = turn.config;
-        if self.settings.standing != Standing::LoggedOut {
-            Limits {
-                bulk_bytes_max: config.proto_max_bulk_len,
-                request_bytes_max: config.proto_max_bulk_len.saturating_add(config.client_query_buffer_limit),
-                ..Limits::DEFAULT
-            }
-        } else {
-            Limits::UNAUTHENTICATED
-        }
     }
 
     fn end_with(&mut self, error: &ProtocolError) {
@@ -510,8 +499,8 @@ impl Session {
             return Taken::Blocked;
         }
         let sequence = self.begin(command, key_hash, access, Render::Custom, turn);
+        self.is_subscribing = command.changes_subscriptions() || command.name == "client|tracking";
         if command.changes_subscriptions() {
-            self.is_subscribing = true;
             self.pipeline.speak_up();
         }
         if command.name == "exec" {

@@ -265,3 +265,17 @@ fn push(client: &mut Client) -> Vec<Reply> {
         other => panic!("nobody has asked for {other:?}"),
     }
 }
+
+#[test]
+fn tracking_holds_for_what_is_sent_right_behind_it() {
+    let cluster = Cluster::start(1);
+    for lines in [
+        "CLIENT TRACKING ON OPTIN\r\nCLIENT CACHING YES\r\nGET k",
+        "MULTI\r\nCLIENT TRACKING ON\r\nGET k\r\nEXEC",
+    ] {
+        let mut reader = Tracker(cluster.client(0));
+        reader.run(&format!("HELLO 3\r\n{lines}"));
+        cluster.client(0).run("INCR k");
+        assert_eq!(reader.run("PING").1, ["k"], "{lines}");
+    }
+}

@@ -195,3 +195,49 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
     });
     assert_eq!(clients[2].run("GET x"), Reply::Null, "what it had written is gone");
 }
+
+#[test]
+fn a_client_that_is_gone_takes_nothing_whatever_it_has_sent_behind_its_waiting() {
+    let cluster = Cluster::start(1);
+    let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
+    waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue ghost\r\n").unwrap();
+    let mut await_blocked = |count: usize| {
+        eventually("so many wait", || {
+            let info = other.run("INFO clients").text();
+            if info.contains(&format!("blocked_clients:{count}")) { Ok(()) } else { Err(info) }
+        });
+    };
+    await_blocked(1);
+    drop(waiter);
+    await_blocked(0);
+    assert_eq!(other.run("RPUSH queue job"), Reply::Integer(1));
+    assert_eq!(other.run("LPOP queue"), Reply::bulk("job"));
+}
+
+#[test]
+fn an_element_that_has_come_and_gone_has_changed_a_watched_key() {
+    let cluster = Cluster::start(3);
+    let (mut watcher, mut other) = (cluster.client(0), cluster.client(1));
+    other.run("RPUSH old first");
+    for key in ["new", "old"] {
+        watcher.run(&format!("WATCH {key}"));
+        other.run(&format!("RPUSH {key} x"));
+        other.run(&format!("RPOP {key}"));
+        watcher.run("MULTI");
+        watcher.run(&format!("RPUSH {key} y"));
+        assert_eq!(watcher.run("EXEC"), Reply::Null, "{key}");
+    }
+}
+
+#[test]
+fn a_transaction_may_call_the_function_that_it_has_loaded() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.run("MULTI");
+    call(
+        &mut client,
+        &["FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() return 1 end)"],
+    );
+    client.run("FCALL f 0");
+    assert_eq!(client.run("EXEC").array(), [Reply::bulk("l"), Reply::Integer(1)]);
+}

@@ -25,6 +25,9 @@ use crate::worker::waits::{Wanted, newest_entry};
 /// Before it tries again what the cluster could not do.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Longer times would overflow the clock.
+const FOR_EVER: Duration = Duration::from_secs(1 << 32);
+
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: the key with what it gave.
@@ -111,9 +114,10 @@ pub async fn wait(
         return Ok(Some(reply));
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
-    let end = timeout.map(|timeout| Instant::now() + timeout);
+    let end = timeout.filter(|timeout| *timeout < FOR_EVER).map(|timeout| Instant::now() + timeout);
     let (_blocked, unblocked) = (cx.shared().block(), connection.session.borrow().entry.block());
     let mut unblocked = unblocked.fuse();
+    connection.wake_reader();
     loop {
         let mut wanted = Vec::new();
         if kind == Kind::Stream {
@@ -149,7 +153,8 @@ pub async fn wait(
         };
         let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
         if is_stopping || connection.is_closed() || connection.session.borrow().is_left() {
-            // Nobody would get it.
+            // Nobody would get it, nor what it has asked for behind it.
+            connection.session.borrow_mut().end();
             return Ok(None);
         }
         match attempt().await {

@@ -129,6 +129,11 @@ impl Context {
         Context { is_scripted: true, ..self.copy() }
     }
 
+    /// The same for a client that may begin to keep what it reads.
+    pub fn keeping(&self) -> Context {
+        Context { is_kept: true, ..self.copy() }
+    }
+
     /// Whether a script has called it.
     pub fn is_scripted(&self) -> bool {
         self.is_scripted

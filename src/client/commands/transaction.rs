@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use gyre_protocol::Reply;
 
+use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
 use crate::client::jobs::{Job, Queue, Watched};
 use crate::client::settings::{Multi, SessionSettings};
@@ -66,6 +67,9 @@ pub async fn exec(cx: &Context) -> Answer {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
         Some((Multi { is_aborted: true, .. }, _)) => Err(ABORTED),
         Some((_, Queue { commands, watched })) => {
+            // `CLIENT TRACKING` and `CLIENT CACHING` hold for what is queued behind them.
+            let cx =
+                if commands.iter().any(|command| is(command.get(0), "client")) { &cx.keeping() } else { cx };
             let job = Job { is_exec: true, watched, commands, ..Job::of(cx, resp, Arguments::default()) };
             Ok(Rc::new(job).submit(cx).await)
         }
