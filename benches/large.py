@@ -21,12 +21,7 @@ from harness.resp import Resp, wait_until  # noqa: E402
 
 BATCH_FIELDS = 1_000
 PATIENCE_SECONDS = 900
-
-
-class Small(Three):
-    """Three nodes with little memory."""
-
-    flags = (*Three.flags, "--memory", "256mb")
+MEMORY = "256mb"
 
 
 def main():
@@ -36,10 +31,12 @@ def main():
     parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
     parser.add_argument("--fields", type=int, default=10_000_000, help="of the hash (default: %(default)s)")
     options = parser.parse_args()
-    system = Small(options.binary)
+    system = Three(options.binary)
     try:
         step(system, f"{options.fields:,} fields are written", lambda: fill(system.port, options.fields))
-        step(system, "all nodes restart", system.restart)
+        # With so little from the start each field would be looked for on the disk, and that takes ten times as long.
+        system.cluster.extra += ["--memory", MEMORY]
+        step(system, f"all nodes restart with {MEMORY}", system.restart)
         with Resp(system.cluster.addresses[0], PATIENCE_SECONDS) as node:
             for name, *rest in (["HGET"], ["HSET", "new"]):
                 fields = (f"field:{random.randrange(options.fields)}" for _ in range(1_000))
