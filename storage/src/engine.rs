@@ -4,6 +4,8 @@ pub(crate) mod memory;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod rocks;
 
+use std::path::Path;
+
 use crate::batch::Batch;
 use crate::encode::{VERSION_BYTES, decode_row_key};
 use crate::error::StorageError;
@@ -116,6 +118,11 @@ pub(crate) trait Engine: Send + Sync {
     /// `has_replicas` to ask instead.
     fn mend(&self, _has_replicas: bool, _finish: &mut Finish<'_>) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    /// Makes the directory `to`, a database with all that was written so far.
+    fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
+        Err(StorageError::Failed { what: "this engine has no files".into() })
     }
 
     /// Writes memory to files and merges them all, dropping superseded rows. For tests and maintenance.

@@ -56,5 +56,5 @@ pub use row::{Body, Cell, FORMED_BYTES_MAX, Form, Row};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
 pub use stats::{DamageStats, EngineStats, StoreStats};
-pub use store::{FORMAT, PurgeStep, Store, SweepPass, SweepStep, TOUCHED_MAX};
+pub use store::{Checkpoint, FORMAT, PurgeStep, Store, SweepPass, SweepStep, TOUCHED_MAX};
 pub use version::{Hlc, UnixMillis, Version};

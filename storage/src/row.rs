@@ -81,7 +81,7 @@ pub enum Body<'a> {
 
 impl<'a> Body<'a> {
     /// The bytes of a value; `None` for a tombstone.
-    pub(crate) fn bytes(self) -> Option<&'a [u8]> {
+    pub fn bytes(self) -> Option<&'a [u8]> {
         if let Body::Value(bytes) | Body::Formed(_, bytes) = self { Some(bytes) } else { None }
     }
 

@@ -32,6 +32,7 @@ use crate::stats::StoreStats;
 use crate::tree::{PrefixRange, Tree};
 use crate::version::{Hlc, UnixMillis, Version};
 
+mod checkpoint;
 mod commit;
 mod count;
 mod documents;
@@ -45,6 +46,7 @@ mod tree;
 use documents::META_CLOCK_MARK;
 
 pub use crate::cache::TOUCHED_MAX;
+pub use checkpoint::Checkpoint;
 pub use format::FORMAT;
 pub use purge::PurgeStep;
 pub use sweep::{SweepPass, SweepStep};

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     AsColumnFamilyRef, ColumnFamilyDescriptor, DB, DBRawIterator, ErrorKind, Options, ReadOptions,
     WriteBatch, WriteOptions, properties,
@@ -74,9 +75,20 @@ impl Rocks {
         };
         // No other process is using it.
         exchange::clear(&dir)?;
+        Ok(Rocks::around(db, is_shut, dir, tuned))
+    }
+
+    /// Opens the database in `options.dir`, and writes nothing there.
+    pub(crate) fn open_read_only(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
+        let mut tuned = tuning::Tuned::new(options, horizons);
+        tuned.database.create_if_missing(false);
+        Ok(Rocks::around(tuned.open_read_only(&options.dir)?, true, options.dir.clone(), tuned))
+    }
+
+    fn around(db: DB, is_shut: bool, dir: PathBuf, tuned: tuning::Tuned) -> Rocks {
         let mut to_disk = WriteOptions::default();
         to_disk.set_sync(true);
-        Ok(Rocks {
+        Rocks {
             kept: KeptIterators::new(),
             open: RwLock::new(Some(Arc::new(db))),
             is_shut: AtomicBool::new(is_shut),
@@ -87,7 +99,7 @@ impl Rocks {
             at_work: Mutex::default(),
             to_os: WriteOptions::default(),
             to_disk,
-        })
+        }
     }
 
     fn database(&self) -> Result<Open<'_>, StorageError> {
@@ -320,6 +332,15 @@ impl Engine for Rocks {
             write_stopped: integer(&db, properties::IS_WRITE_STOPPED) != 0,
             background_errors: integer(&db, properties::BACKGROUND_ERRORS),
         }
+    }
+
+    fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
+        let _at_work = self.at_work.lock();
+        if self.is_shut.load(Ordering::Acquire) {
+            return Err(shut());
+        }
+        let db = Arc::clone(&*self.database()?);
+        flushing(&db, || Checkpoint::new(&*db)?.create_checkpoint(to)).map_err(failed)
     }
 
     fn compact(&self) -> Result<(), StorageError> {

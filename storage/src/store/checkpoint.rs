@@ -1,0 +1,65 @@
+//! Checkpoints: a store as it was at one moment, made while it runs and read elsewhere.
+
+use std::path::Path;
+
+use super::Store;
+use crate::error::StorageError;
+use crate::key::{KeyRef, Slot};
+use crate::scan::{self, PREFIX_END, Range, ScanPage};
+use crate::version::Version;
+
+/// Where a page ends.
+const PAGE_KEYS: usize = 1_024;
+const PAGE_BYTES: usize = 4 << 20;
+
+impl Store {
+    /// Makes the directory `to`, a store with all that was committed so far. Its tables are hard links. Waits for a flush.
+    pub fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
+        self.check_poison()?;
+        self.engine.checkpoint(to)
+    }
+}
+
+/// A [checkpoint](Store::checkpoint) that is read. Its files do not change.
+#[derive(Debug)]
+pub struct Checkpoint(Store);
+
+impl Checkpoint {
+    /// Opens the one in `dir`. It takes little memory and few files: those of all nodes are open at once.
+    #[cfg(feature = "rocksdb")]
+    pub fn open(dir: &Path) -> Result<Checkpoint, StorageError> {
+        let options = crate::StoreOptions {
+            block_cache_bytes: 16 << 20,
+            row_cache_bytes: 0,
+            open_tables_max: 64,
+            ..crate::StoreOptions::new(dir)
+        };
+        let horizons = crate::horizon::Horizons::default();
+        let engine = crate::engine::rocks::Rocks::open_read_only(&options, horizons.clone())?;
+        Store::on_engine(Box::new(engine), horizons, &options).map(Checkpoint)
+    }
+
+    /// Whether no rows of `slot` were known to be lost.
+    pub fn is_complete(&self, slot: Slot) -> bool {
+        !self.0.incomplete.all().contains(slot)
+    }
+
+    /// Up to which version database `db` was flushed.
+    pub fn horizon(&self, db: u8) -> Version {
+        self.0.horizon(db)
+    }
+
+    /// A page of all keys from the position prefix `from` on, as reads would show them. Incomplete slots give what they have.
+    pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
+        let range = Range { db: None, from, end: PREFIX_END, with_values: true };
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let next = scan::each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |seen| {
+            if let Some((db, key, record)) = seen.found {
+                bytes += key.len() + record.bytes();
+                entries.push((db, key.to_vec(), self.0.shown(KeyRef::new(db, key), record)));
+            }
+            seen.keys < PAGE_KEYS && bytes < PAGE_BYTES
+        })?;
+        Ok(ScanPage { entries, next })
+    }
+}
