@@ -54,6 +54,7 @@ mod peers;
 mod read;
 mod replay;
 mod replicas;
+mod restore;
 mod scan;
 mod serve;
 mod shell;

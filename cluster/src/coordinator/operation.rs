@@ -18,6 +18,7 @@ use super::lead::Former;
 use super::modify::{JoinedOp, ModifyOp};
 use super::read::ReadRound;
 use super::replay::ReplayOp;
+use super::restore::RestoreOp;
 use super::scan::ScanOp;
 use super::shell::{LinkId, OpId, Shell, Tag};
 use super::statistics::OperationClass;
@@ -176,6 +177,7 @@ pub(crate) enum AnyOperation {
     Flush(Box<FlushOp>),
     Inspect(Box<InspectOp>),
     Replay(Box<ReplayOp>),
+    Restore(Box<RestoreOp>),
     Ask(Box<AskOp>),
 }
 
@@ -195,6 +197,7 @@ impl AnyOperation {
             AnyOperation::Flush(flush) => &mut **flush,
             AnyOperation::Inspect(inspect) => &mut **inspect,
             AnyOperation::Replay(replay) => &mut **replay,
+            AnyOperation::Restore(restore) => &mut **restore,
             AnyOperation::Ask(ask) => &mut **ask,
         }
     }

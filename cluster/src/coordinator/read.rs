@@ -557,7 +557,7 @@ fn missing_in(held: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
 }
 
 /// Sends `rows` to `node`, be it this one. `false` if that cannot be.
-fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
+pub(super) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
     if cx.is_self(node) {
         let ticket = if request == RequestId::NONE { Ticket::Nobody } else { Ticket::Op(request) };
         apply_rows(cx.shell, ticket, cx.key, rows);

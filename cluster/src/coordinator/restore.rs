@@ -1,0 +1,64 @@
+//! Rows from a backup go to all replicas of their key, under the versions that they had.
+//!
+//! Nobody stands in, and no hint is left: a hint of so old a row would be dropped at once.
+
+use gyre_storage::{KeyRef, Record};
+
+use super::Coordinator;
+use super::context::Context;
+use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::read::send_repair;
+use super::shell::{Shell, Tag};
+use crate::level::{Consistency, Quorums};
+use crate::node::NodeId;
+use crate::outcome::Outcome;
+use crate::time::Now;
+
+impl Coordinator {
+    /// Has every replica of `key` store `rows`, which are at least one. Ends in [`Outcome::Written`]. May be repeated.
+    pub fn restore(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rows: Record) {
+        let restore = AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited: Vec::new() }));
+        self.begin(shell, now, Origin::admin(tag, Consistency::All), key, restore);
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct RestoreOp {
+    rows: Record,
+    needed: usize,
+    awaited: Vec<NodeId>,
+}
+
+impl Operation for RestoreOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        let replicas = cx.env.replicas(cx.key, Quorums::Strict);
+        if let Some(failure) = cx.env.refusal(&replicas, replicas.quorum(Consistency::All)) {
+            return Action::fail(failure);
+        }
+        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        self.awaited = replicas.iter().map(|(_, node)| node).collect();
+        self.needed = self.awaited.len();
+        let request = cx.op.request(0);
+        let is_sent = self.awaited.iter().all(|node| send_repair(cx, *node, request, &self.rows));
+        if is_sent { Action::Wait } else { self.on_deadline(cx) }
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        if !self.awaited.contains(&response.from) {
+            return Action::Wait;
+        }
+        if !matches!(response.content, Content::Applied { .. } | Content::Overtaken { .. }) {
+            return self.on_deadline(cx);
+        }
+        self.awaited.retain(|node| *node != response.from);
+        if self.awaited.is_empty() {
+            Action::Finish(Outcome::Written(self.rows.newest_version()))
+        } else {
+            Action::Wait
+        }
+    }
+
+    fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
+        Action::time_out(self.needed, self.needed - self.awaited.len())
+    }
+}
