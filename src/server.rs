@@ -12,6 +12,7 @@ use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::accept::{self, Doors};
+use crate::client::commands::gyre::backup;
 use crate::client::connections::Connections;
 use crate::client::shared::Shared;
 use crate::config::{Config, peer_bind};
@@ -181,6 +182,7 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
         StorageError::Damaged { .. } => StartError::Damaged { dir: config.dir.clone(), what },
         what => what.into(),
     })?;
+    backup::remove_checkpoints(&config.dir);
     store.maintain(config.disk_reserve as u64);
     if let Some(rejoin) = rejoin {
         rejoin.finish(&store, &config.dir)?;

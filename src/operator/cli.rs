@@ -1,5 +1,5 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`, `hot`, `repair`,
-//! `import`, `export`, `version`.
+//! `import`, `export`, `backup`, `restore`, `version`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::config::table::SETTINGS;
 use crate::config::{Config, ConfigError};
 use crate::operator::status::StatusError;
 use crate::operator::status::repair::Scope;
-use crate::operator::{dev, import, status};
+use crate::operator::{backup, dev, import, status};
 
 /// The most nodes `gyre dev` starts.
 const DEV_NODES_MAX: u16 = 64;
@@ -62,6 +62,13 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
         Some(("export", matches)) => {
             let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
             import::export(&target(matches), &file).map_err(|error| error.to_string())
+        }
+        Some(("backup", matches)) => {
+            backup::take(&target(matches), &directory(matches)).map_err(|error| error.to_string())
+        }
+        Some(("restore", matches)) => {
+            backup::restore(&target(matches), &directory(matches), matches.get_flag("revive"))
+                .map_err(|error| error.to_string())
         }
         _ => {
             println!("gyre {}", env!("CARGO_PKG_VERSION"));
@@ -143,6 +150,8 @@ fn command() -> Command {
         .subcommand(repair_command())
         .subcommand(import_command())
         .subcommand(export_command())
+        .subcommand(backup_command())
+        .subcommand(restore_command())
         .subcommand(Command::new("version").about("Show the version"))
 }
 
@@ -271,6 +280,26 @@ fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true).value_parser(value_parser!(PathBuf));
     target_command("export", "Write all keys into a dump file that redis-server loads")
         .arg(file.help("The file, such as dump.rdb; one that is there is replaced"))
+}
+
+fn backup_command() -> Command {
+    target_command("backup", "Copy what all nodes hold to this machine, while they run")
+        .arg(directory_argument("Where backups are kept; files that the last one has are not fetched again"))
+}
+
+fn restore_command() -> Command {
+    let revive = Arg::new("revive").long("revive").action(ArgAction::SetTrue);
+    target_command("restore", "Give a cluster what a backup holds; later writes and deletions win")
+        .arg(directory_argument("One backup, or where backups are kept: then the newest"))
+        .arg(revive.help("Go on though the backup is so old that what was deleted since may come back"))
+}
+
+fn directory_argument(help: &'static str) -> Arg {
+    Arg::new("directory").value_name("DIR").required(true).value_parser(value_parser!(PathBuf)).help(help)
+}
+
+fn directory(matches: &ArgMatches) -> PathBuf {
+    matches.get_one("directory").cloned().unwrap_or_default()
 }
 
 fn repair(matches: &ArgMatches) -> Result<(), StatusError> {

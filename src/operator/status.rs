@@ -192,7 +192,7 @@ fn print(answer: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), 
 }
 
 /// A reply as JSON: maps become objects, byte strings texts.
-fn json(value: &Value) -> Json {
+pub fn json(value: &Value) -> Json {
     match value {
         Value::Int(number) => Json::from(*number),
         Value::Double(number) => Json::from(*number),
@@ -219,7 +219,7 @@ fn plain(value: &Json) -> String {
     }
 }
 
-fn field(object: &Json, name: &str) -> String {
+pub fn field(object: &Json, name: &str) -> String {
     object.get(name).map(plain).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into())
 }
 

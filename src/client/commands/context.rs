@@ -562,7 +562,7 @@ impl Context {
     }
 }
 
-fn unexpected(outcome: Outcome) -> CommandError {
+pub(super) fn unexpected(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),
         Outcome::Refused(error) => CommandError::Modify(error),

@@ -11,7 +11,7 @@ use crate::operator::status::StatusError;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The cluster cannot be reached, or takes nothing.
-    #[error("{0}. What was written stays; the import may run again")]
+    #[error("{0}. What was written stays; the command may run again")]
     Cluster(#[from] StatusError),
     /// The server that has the keys cannot be reached, or refuses.
     #[error("{name}: {reason}")]

@@ -7,8 +7,8 @@ mod error;
 mod export;
 mod files;
 mod replay;
-mod server;
-mod sink;
+pub(super) mod server;
+pub(super) mod sink;
 
 use std::time::Instant;
 
@@ -24,10 +24,10 @@ const EXAMPLES_MAX: usize = 10;
 
 /// What has become of keys and commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Tally {
+pub struct Tally {
     keys: u64,
     /// Keys that were there already, and stay.
-    kept: u64,
+    pub kept: u64,
     commands: u64,
     failed: u64,
     /// Some of what has failed, and why.
@@ -42,13 +42,21 @@ impl Tally {
         }
     }
 
-    fn add(&mut self, other: Tally) {
+    pub fn add(&mut self, other: Tally) {
         self.keys += other.keys;
         self.kept += other.kept;
         self.commands += other.commands;
         self.failed += other.failed;
         self.examples.extend(other.examples);
         self.examples.truncate(EXAMPLES_MAX);
+    }
+
+    /// Fails if anything has.
+    pub fn check(&self) -> Result<(), ImportError> {
+        match self.failed {
+            0 => Ok(()),
+            count => Err(ImportError::Incomplete { count, examples: self.examples.join("\n  ") }),
+        }
     }
 
     fn text(&self) -> String {
@@ -73,14 +81,11 @@ pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportEr
         files::import(target, source.as_ref(), keeps)?
     };
     println!("{} in {:.1} s", tally.text(), began.elapsed().as_secs_f64());
-    if tally.failed > 0 {
-        return Err(ImportError::Incomplete { count: tally.failed, examples: tally.examples.join("\n  ") });
-    }
-    Ok(())
+    tally.check()
 }
 
 /// Shows on a terminal how far it is, by a `template`.
-fn bar(length: u64, template: &str) -> ProgressBar {
+pub fn bar(length: u64, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
     ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }

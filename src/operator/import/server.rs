@@ -91,7 +91,7 @@ fn import_from(
 }
 
 /// All databases, and about how many keys they have together. Gyre counts with a delay, so one without keys may have some.
-pub(super) fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
+pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
     let info: String = redis::cmd("INFO").arg("keyspace").query(connection)?;
     let keys = |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok();
     let keys = info.lines().filter_map(keys).sum();

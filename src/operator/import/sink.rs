@@ -49,7 +49,7 @@ struct Batch {
     commands: Vec<u8>,
 }
 
-pub(super) struct Sink {
+pub struct Sink {
     keeps: bool,
     batch: Batch,
     queue: SyncSender<Batch>,
@@ -59,7 +59,7 @@ pub(super) struct Sink {
 
 impl Sink {
     /// Opens the connections. With `keeps` a key that is there already stays what it is.
-    pub(super) fn open(target: &Target, keeps: bool) -> Result<Sink, ImportError> {
+    pub fn open(target: &Target, keeps: bool) -> Result<Sink, ImportError> {
         // Who reads waits for those who write.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
         let (batches, tally) = (Arc::new(Mutex::new(batches)), Arc::default());
@@ -80,6 +80,11 @@ impl Sink {
         expiry: Expiry,
         content: Content<'_>,
     ) -> Result<(), ImportError> {
+        self.send(db, key, &command(key, expiry, content, self.keeps))
+    }
+
+    /// Has `command` run in database `db`, perhaps twice. It writes `key`.
+    pub fn send(&mut self, db: u64, key: &[u8], command: &Cmd) -> Result<(), ImportError> {
         let is_full = self.batch.keys.len() >= BATCH_KEYS || self.batch.commands.len() >= BATCH_BYTES;
         if is_full || self.batch.db != db {
             self.flush()?;
@@ -88,7 +93,7 @@ impl Sink {
             self.batch.db = db;
             redis::cmd("SELECT").arg(db).write_packed_command(&mut self.batch.commands);
         }
-        command(key, expiry, content, self.keeps).write_packed_command(&mut self.batch.commands);
+        command.write_packed_command(&mut self.batch.commands);
         self.batch.keys.push(key.to_vec());
         Ok(())
     }
@@ -109,7 +114,7 @@ impl Sink {
     }
 
     /// Waits until all is written.
-    pub(super) fn finish(mut self) -> Result<Tally, ImportError> {
+    pub fn finish(mut self) -> Result<Tally, ImportError> {
         self.flush()?;
         // Without a sender the writers end.
         self.queue = mpsc::sync_channel(0).0;
@@ -158,7 +163,7 @@ fn command(key: &[u8], expiry: Expiry, content: Content<'_>, keeps: bool) -> Cmd
 }
 
 /// Connects for commands that may take long.
-pub(super) fn connect(target: &Target) -> Result<redis::Connection, StatusError> {
+pub fn connect(target: &Target) -> Result<redis::Connection, StatusError> {
     let connection = target.connect()?;
     let patient = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
     patient.map_err(|error| target.error(&error))?;

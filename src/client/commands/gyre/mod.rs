@@ -1,5 +1,6 @@
 //! `GYRE …`: what this node knows of its cluster ([`status`]), who holds what, and making replicas equal.
 
+pub mod backup;
 pub mod hot;
 pub mod purge;
 pub mod repair;

@@ -93,6 +93,39 @@ pub(super) const ROWS: &[Command] = &[
         arguments: "[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]",
         ..ROW
     },
+    Command {
+        name: "gyre|backup",
+        run: Run::Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),
+        arity: -2,
+        flags: flags("admin noscript no_multi"),
+        since: "0.2.0",
+        summary: "Makes a checkpoint of this node for as long as the connection lasts, or returns a piece of it.",
+        complexity: "O(N) where N is the number of files",
+        arguments: "[piece:(file:string offset:integer)]",
+        ..ROW
+    },
+    Command {
+        name: "gyre|restore",
+        run: Run::Task(|cx, args| Box::pin(gyre::backup::restore(cx, args))),
+        arity: 5,
+        flags: flags("write admin noscript no_multi"),
+        keys: &[keys(2, 0, 1, "RW update")],
+        since: "0.2.0",
+        summary: "Gives all replicas of a key rows from a backup, under the versions that they had.",
+        complexity: "O(N) where N is the number of rows",
+        arguments: "key database:integer rows:string",
+        ..ROW
+    },
+    Command {
+        name: "gyre|forgotten",
+        run: Run::AtOnce(|cx, _| Ok(gyre::backup::forgotten(cx.node))),
+        arity: 2,
+        flags: flags("admin noscript"),
+        since: "0.2.0",
+        summary: "Returns the time up to which this node may have forgotten deletions.",
+        complexity: "O(N) where N is the number of slots",
+        ..ROW
+    },
     Command { name: "gyre|help", group: Group::Gyre, since: "0.1.0", ..HELP },
     Command {
         name: "vc.get",

@@ -1,0 +1,167 @@
+//! A node's part of `gyre backup` and `gyre restore`.
+//!
+//! No client names a path. A checkpoint lies in the data directory under the id of its connection, is read by that connection alone,
+//! and goes with it.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::tracking::UNKNOWN;
+use gyre_protocol::Reply;
+use gyre_storage::{KeyRef, Record, SLOTS, Store};
+use tokio::task::{spawn_blocking, spawn_local};
+
+use crate::client::acl::users::{USERS, USERS_DB};
+use crate::client::commands::context::unexpected;
+use crate::client::commands::options::integer;
+use crate::client::commands::words::{number, refusal};
+use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::scripts::FUNCTIONS_DB;
+use crate::client::table;
+use crate::worker::node::Node;
+
+/// In the data directory.
+const CHECKPOINTS: &str = "checkpoints";
+const PIECE_BYTES: u64 = 1 << 20;
+/// How often it is looked whether the connection of a checkpoint is still there.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// `GYRE BACKUP`: makes a checkpoint, and answers its files. `GYRE BACKUP file offset`: the next bytes of one.
+pub async fn backup(cx: &Context, args: &Arguments) -> Answer {
+    if let Some(user) = cx.user()
+        && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
+    {
+        return Err(CommandError::text("NOPERM a backup is for users who may read all keys"));
+    }
+    let connection = cx.connection().ok_or(CommandError::text("ERR a backup needs a connection"))?;
+    let client = connection.session.borrow().settings.id;
+    let dir = cx.node().config.load().dir.join(CHECKPOINTS).join(client.to_string());
+    match args.len() {
+        2 => begin(cx, dir).await,
+        4 => {
+            let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_name(name));
+            let file = dir.join(name.ok_or(CommandError::text("ERR no file has such a name"))?);
+            let offset = u64::try_from(integer(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
+            on_disk(move || piece(&file, offset)).await
+        }
+        _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// Whether `name` stays in the directory that it is joined to.
+pub fn is_plain_name(name: &str) -> bool {
+    Path::new(name).file_name().is_some_and(|last| last == name)
+}
+
+async fn begin(cx: &Context, dir: PathBuf) -> Answer {
+    if cx.node().has_lapsed_itself() {
+        return Err(CommandError::text("ERR this node was away for too long: what it holds does not count"));
+    }
+    let (store, to, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
+    let files = on_disk(move || checkpoint(&store, &to)).await?;
+    spawn_local(remove_with_connection(cx.copy(), dir));
+    let id = Reply::text(cx.node().id.to_string());
+    Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
+}
+
+fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
+    to.parent().map_or(Ok(()), fs::create_dir_all)?;
+    store.checkpoint(to).map_err(io::Error::other)?;
+    let describe = |entry: fs::DirEntry| {
+        let about = entry.metadata()?;
+        Ok(Reply::map([
+            ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
+            ("bytes", number(about.len())),
+            // Names come again once a store is made anew.
+            ("stamp", Reply::text(format!("{}@{}.{:09}", about.ino(), about.mtime(), about.mtime_nsec()))),
+        ]))
+    };
+    let files = fs::read_dir(to).and_then(|entries| entries.map(|entry| describe(entry?)).collect());
+    files.map(Reply::Array).inspect_err(|_| remove(to))
+}
+
+fn piece(path: &Path, offset: u64) -> io::Result<Reply> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(PIECE_BYTES).read_to_end(&mut bytes)?;
+    Ok(Reply::Bulk(bytes))
+}
+
+async fn on_disk(work: impl FnOnce() -> io::Result<Reply> + Send + 'static) -> Answer {
+    let done = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+    done.map_err(|error| refusal(format!("ERR checkpoint: {error}")))
+}
+
+async fn remove_with_connection(cx: Context, dir: PathBuf) {
+    while cx.connection().is_some() {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    spawn_blocking(move || remove(&dir));
+}
+
+/// Removes those that an earlier process has left in the data directory `dir`.
+pub fn remove_checkpoints(dir: &Path) {
+    remove(&dir.join(CHECKPOINTS));
+}
+
+fn remove(dir: &Path) {
+    if let Err(error) = fs::remove_dir_all(dir)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, dir = %dir.display(), "cannot remove a checkpoint");
+    }
+}
+
+/// `GYRE FORGOTTEN`: in Unix milliseconds. A backup that is not newer may lack deletions whose records are gone here, or soon will be.
+pub fn forgotten(node: &Node) -> Reply {
+    let grace_ms = node.config.load().tombstone_grace_seconds.saturating_mul(1_000);
+    // The grace period may have been shorter once.
+    let hidden = (0..SLOTS).map(|slot| node.store.purge_horizon(slot).hidden.millis());
+    let horizon = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
+    // So long a deletion may have been under way when the backup was taken, as purging reckons.
+    number(horizon.saturating_add(grace_ms / 6))
+}
+
+/// Whether the key is one of clients, and holds no scripts, functions or users.
+pub fn is_of_clients(db: u8) -> bool {
+    db < FUNCTIONS_DB
+}
+
+/// Whether this is the key that has all users.
+pub fn has_users(db: u8, key: &[u8]) -> bool {
+    (db, key) == (USERS_DB, USERS)
+}
+
+/// `GYRE RESTORE key database rows`, which are an [encoded](Record::encoded) record. Nil if the database was flushed since.
+pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
+    // He could make himself another user.
+    if cx.user().is_some() {
+        return Err(CommandError::text("ERR restoring is for users who may do everything"));
+    }
+    let node = cx.node();
+    let is_there = |db: &u8| !is_of_clients(*db) || usize::from(*db) < node.config.load().databases;
+    let db = u8::try_from(integer(args.get(3))?).ok().filter(is_there);
+    let key = KeyRef::new(db.ok_or(CommandError::text("ERR DB index is out of range"))?, args.get(2));
+    let rows = Record::decode(args.get(4)).ok().filter(|rows| rows.rows(key).next().is_some());
+    let rows = rows.ok_or(CommandError::text("ERR Bad data format"))?;
+    if rows.newest_version() <= node.store.horizon(key.db) {
+        return Ok(Reply::Null);
+    }
+    // Nothing could overwrite such a row.
+    if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
+        return Err(CommandError::text("ERR it was written in the future, by this node's clock"));
+    }
+    cx.worker().room_for(rows.bytes()).await;
+    match cx.worker().ask(|core, shell, now, tag| core.restore(shell, now, tag, key, rows)).await {
+        Outcome::Written(_) => {
+            cx.changed(key, UNKNOWN).await;
+            Ok(Reply::Ok)
+        }
+        other => Err(unexpected(other)),
+    }
+}

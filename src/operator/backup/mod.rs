@@ -1,0 +1,116 @@
+//! `gyre backup` and `gyre restore`: checkpoints of all nodes come here, and their rows go back (`docs/decisions/backups.md`).
+//!
+//! ```text
+//! DIR/TIME/backup.json      the ring, up to when deletions are known, each node's files
+//! DIR/TIME/NODE/store/      its checkpoint; files that the backup before has, too, are hard links
+//! DIR/.part/                the one that is being taken
+//! ```
+
+mod contents;
+mod restore;
+mod take;
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use gyre_storage::{Slot, StorageError};
+use serde_json::Value as Json;
+
+pub use restore::restore;
+pub use take::take;
+
+use super::import::ImportError;
+use super::status::{StatusError, field};
+use crate::client::commands::gyre::backup::is_plain_name;
+use crate::control::rejoin::STORE;
+
+const MANIFEST: &str = "backup.json";
+const PART: &str = ".part";
+
+/// Why there is no backup, or it is not restored.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error(transparent)]
+    Node(#[from] StatusError),
+    #[error(transparent)]
+    Writing(#[from] ImportError),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("{}: {error}", path.display())]
+    Store { path: PathBuf, error: StorageError },
+    #[error("{}: there is no backup there", dir.display())]
+    NoBackup { dir: PathBuf },
+    #[error("{}: another backup is being taken there", dir.display())]
+    Busy { dir: PathBuf },
+    #[error("the description of the backup has no valid `{name}`")]
+    Malformed { name: &'static str },
+    #[error("the ring has changed meanwhile: try again")]
+    RingChanged,
+    #[error(
+        "acknowledged writes could be missing: too few replicas of slot {slot} are up and whole (gyre status)"
+    )]
+    TooFewReplicas { slot: Slot },
+    #[error("all nodes must be up; start or remove {down}")]
+    Down { down: String },
+    #[error(
+        "the backup is too old for this cluster: it may have forgotten deletions since (tombstone-grace), and what they \
+         deleted would come back. Restore into a new, empty cluster, or accept that with --revive"
+    )]
+    TooOld,
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> BackupError {
+    move |error| BackupError::File { path: path.to_path_buf(), error }
+}
+
+/// One backup on disk.
+struct Backup {
+    dir: PathBuf,
+    manifest: Json,
+}
+
+impl Backup {
+    fn open(dir: &Path) -> Result<Backup, BackupError> {
+        let path = dir.join(MANIFEST);
+        let manifest = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        Ok(Backup { dir: dir.to_path_buf(), manifest: manifest.map_err(at(&path))? })
+    }
+
+    /// The newest of those in `dir`.
+    fn newest(dir: &Path) -> Result<Option<Backup>, BackupError> {
+        let all = fs::read_dir(dir).map_err(at(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
+        let whole = all.filter(|path| !path.ends_with(PART) && path.join(MANIFEST).exists());
+        // Not by name: somebody may have given one another.
+        let backups = whole.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
+        Ok(backups.into_iter().max_by_key(|backup| number(&backup.manifest, "taken-at-ms").ok()))
+    }
+
+    /// What each node has answered to `GYRE BACKUP`.
+    fn nodes(&self) -> &[Json] {
+        list(&self.manifest, "nodes")
+    }
+
+    /// Where the files of `node` are.
+    fn store(&self, node: &Json) -> Result<PathBuf, BackupError> {
+        Ok(self.dir.join(file_name(node, "id")?).join(STORE))
+    }
+}
+
+/// The owners that are not up, of what `GYRE STATUS` answers.
+fn down(status: &Json) -> impl Iterator<Item = &Json> {
+    let owns = |node: &&Json| number(node, "replica-slots").is_ok_and(|slots| slots > 0);
+    list(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
+}
+
+fn list<'a>(of: &'a Json, name: &str) -> &'a [Json] {
+    of.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
+}
+
+fn number(of: &Json, name: &'static str) -> Result<u64, BackupError> {
+    of.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
+}
+
+/// A node does not choose where on this machine something is written, either.
+fn file_name(of: &Json, name: &'static str) -> Result<String, BackupError> {
+    Some(field(of, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
+}

@@ -1,0 +1,170 @@
+//! `gyre backup`: all nodes make a checkpoint at once, and what is new in them is fetched.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::time::Instant;
+use std::{panic, thread};
+
+use indicatif::{HumanBytes, HumanCount, ProgressBar};
+use redis::Connection;
+use serde_json::Value as Json;
+
+use super::{Backup, BackupError, MANIFEST, PART, at, down, file_name, list, number};
+use crate::operator::import::{bar, sink};
+use crate::operator::status::{Target, field, json};
+
+const TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
+/// Without colons, which `tar` and `scp` take for a host.
+const NAME: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
+
+/// Adds a backup of the cluster to those in `dir`. It has its name only once it is whole, and was read through.
+pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
+    let (began, whole) = (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME).to_string()));
+    let _lock = lock(dir)?;
+    let part = dir.join(PART);
+    if part.exists() {
+        fs::remove_dir_all(&part).map_err(at(&part))?;
+    }
+    // It holds all keys, whoever may read them.
+    DirBuilder::new().mode(0o700).create(&part).map_err(at(&part))?;
+    let (mut sources, manifest) = begin(target)?;
+    let (last, backup) = (Backup::newest(dir)?, Backup { dir: part, manifest });
+    let files = backup.nodes().iter().flat_map(|node| list(node, "files"));
+    let bytes = files.map(|file| number(file, "bytes")).sum::<Result<u64, _>>()?;
+    let bar = bar(bytes, TEMPLATE);
+    let fetched: u64 =
+        at_once(&mut sources, |source| source.copy(&backup, last.as_ref(), &bar))?.iter().sum();
+    bar.finish_and_clear();
+    drop(sources);
+    let keys = backup.each_key(|_, _, _| Ok(()))?;
+    let path = backup.dir.join(MANIFEST);
+    fs::write(&path, backup.manifest.to_string()).map_err(at(&path))?;
+    sync(&path)?;
+    sync(&backup.dir)?;
+    fs::rename(&backup.dir, &whole).map_err(at(&whole))?;
+    sync(dir)?;
+    println!(
+        "{}: {} keys of {} nodes, {}, of which {} are new, in {:.1} s",
+        whole.display(),
+        HumanCount(keys),
+        backup.nodes().len(),
+        HumanBytes(bytes),
+        HumanBytes(fetched),
+        began.elapsed().as_secs_f64()
+    );
+    Ok(())
+}
+
+/// Has all nodes that are up make their checkpoints. Answers them, and the manifest.
+fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
+    let ring = json(&target.ask(&["GYRE", "RING"])?);
+    let status = json(&target.ask(&["GYRE", "STATUS"])?);
+    let sources = at_once(target.everybody()?, Source::begin)?;
+    if json(&target.ask(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
+        return Err(BackupError::RingChanged);
+    }
+    let mut away_seconds = 0;
+    for node in down(&status) {
+        eprintln!("gyre: {} is down: what only it holds is not in this backup", field(node, "address"));
+        away_seconds = away_seconds.max(number(node, "away-seconds").unwrap_or_default());
+    }
+    let nodes: Vec<&Json> = sources.iter().map(|source| &source.node).collect();
+    let taken_at = nodes.iter().filter_map(|node| number(node, "taken-at-ms").ok()).min().unwrap_or_default();
+    let manifest = serde_json::json!({
+        "cluster-id": ring.get("cluster-id"),
+        "taken-at-ms": taken_at,
+        "deletions-until-ms": taken_at.saturating_sub(away_seconds.saturating_mul(1_000)),
+        "nodes": nodes,
+        "ranges": ring.get("ranges"),
+    });
+    Ok((sources, manifest))
+}
+
+/// A node with a checkpoint.
+struct Source {
+    target: Target,
+    connection: Connection,
+    /// What it has said of it.
+    node: Json,
+}
+
+impl Source {
+    fn begin(target: Target) -> Result<Source, BackupError> {
+        let mut connection = sink::connect(&target)?;
+        let answer = redis::cmd("GYRE").arg("BACKUP").query(&mut connection);
+        Ok(Source { node: json(&answer.map_err(|error| target.error(&error))?), target, connection })
+    }
+
+    /// Puts its files into `backup`. Answers how many bytes of them `last` did not have.
+    fn copy(
+        &mut self,
+        backup: &Backup,
+        last: Option<&Backup>,
+        bar: &ProgressBar,
+    ) -> Result<u64, BackupError> {
+        let (node, mut fetched) = (self.node.clone(), 0);
+        let store = backup.store(&node)?;
+        fs::create_dir_all(&store).map_err(at(&store))?;
+        let before = last.and_then(|last| {
+            let same = last.nodes().iter().find(|other| other.get("id") == node.get("id"))?;
+            Some((last.store(same).ok()?, list(same, "files")))
+        });
+        for file in list(&node, "files") {
+            let (name, bytes) = (file_name(file, "name")?, number(file, "bytes")?);
+            let to = store.join(&name);
+            // Only tables never change. Some file systems have no links.
+            let known = before.as_ref().filter(|(_, files)| name.ends_with(".sst") && files.contains(file));
+            if known.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
+                self.fetch(&name, bytes, &to)?;
+                fetched += bytes;
+            }
+            bar.inc(bytes);
+        }
+        store.ancestors().take(2).try_for_each(sync)?;
+        Ok(fetched)
+    }
+
+    fn fetch(&mut self, name: &str, bytes: u64, to: &Path) -> Result<(), BackupError> {
+        let (mut file, mut offset) = (File::create_new(to).map_err(at(to))?, 0);
+        while offset < bytes {
+            let piece = redis::cmd("GYRE").arg("BACKUP").arg(name).arg(offset).query(&mut self.connection);
+            let piece: Vec<u8> = piece.map_err(|error| self.target.error(&error))?;
+            if piece.is_empty() {
+                return Err(at(to)(io::ErrorKind::UnexpectedEof.into()));
+            }
+            file.write_all(&piece).map_err(at(to))?;
+            offset += piece.len() as u64;
+        }
+        file.sync_all().map_err(at(to))
+    }
+}
+
+/// Does `work` with each of `items`, on a thread each.
+fn at_once<I: Send, T: Send>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> Result<T, BackupError> + Sync,
+) -> Result<Vec<T>, BackupError> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|why| panic::resume_unwind(why)))
+            .collect()
+    })
+}
+
+/// Makes `dir`, and keeps others from taking a backup there while the answer lives.
+fn lock(dir: &Path) -> Result<File, BackupError> {
+    let file = fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(at(dir))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(BackupError::Busy { dir: dir.to_path_buf() }),
+        Err(TryLockError::Error(error)) => Err(at(dir)(error)),
+    }
+}
+
+fn sync(path: &Path) -> Result<(), BackupError> {
+    File::open(path).and_then(|file| file.sync_all()).map_err(at(path))
+}

@@ -1,0 +1,245 @@
+//! Backups of a cluster that runs: they outlive all of its nodes, and bring nothing back that was deleted.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread;
+
+use gyre_storage::{Hlc, Record, Version};
+
+use crate::support::cluster::seeds;
+use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals};
+
+const KEYS: usize = 1_500;
+const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
+
+/// What `gyre WORDS DIR` prints, or its error.
+fn gyre(cluster: &Cluster, words: &str, dir: &Path) -> Result<String, String> {
+    let words: Vec<&str> = words.split(' ').chain(dir.to_str()).collect();
+    let output = cluster.nodes[0].operate(&words);
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+/// Takes a backup, and answers where it is.
+fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
+    gyre(cluster, "backup", dir).unwrap().split_once(": ").unwrap().0.into()
+}
+
+#[track_caller]
+fn assert_refused(result: Result<String, String>, why: &str) {
+    let error = result.unwrap_err();
+    assert!(error.contains(why), "{error}");
+}
+
+/// The replies to commands with semicolons between them, none of which may fail.
+fn run(client: &mut Client, lines: &str) -> Vec<Reply> {
+    let lines: Vec<String> = lines.split(';').map(|line| line.trim().to_string()).collect();
+    let replies = client.pipeline(&lines);
+    lines.iter().zip(&replies).for_each(|(line, reply)| assert_eq!(reply.error(), "", "{line:.80}"));
+    replies
+}
+
+fn numbered(count: usize, word: impl Fn(usize) -> String, between: &str) -> String {
+    (0..count).map(word).collect::<Vec<_>>().join(between)
+}
+
+/// All tables in a backup.
+fn tables(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = paths.flat_map(|path| if path.is_dir() { tables(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
+}
+
+/// Keys of all kinds. Hash, list and stream are restored in several pieces.
+fn fill(client: &mut Client) {
+    run(client, "SET flushed 1; FLUSHALL");
+    run(client, &numbered(KEYS, |n| format!("SET key:{n} {n}"), ";"));
+    run(client, &format!("HSET hash {}", numbered(5_000, |n| format!("field:{n} {n:040}"), " ")));
+    run(client, &format!("RPUSH list {}", numbered(500, |n| format!("{n:01000}"), " ")));
+    run(client, &numbered(100, |n| format!("XADD stream 1-{} n {n:04000}", n + 1), ";"));
+    run(
+        client,
+        "LPOP list 3; EXPIRE hash 9000; XTRIM stream MAXLEN 90; XGROUP CREATE stream g 0;
+         XREADGROUP GROUP g c COUNT 2 STREAMS stream >; SADD set a b; ZADD zset 2 a 1 b; PFADD sketch a b c;
+         INCRBY counter 5; SET expires 1 EX 9000; SETRANGE long 100000 a; APPEND long b; SELECT 3; SET elsewhere 3; SELECT 0",
+    );
+    for value in [b"a", b"b"] {
+        assert_eq!(client.call(&[b"VC.SET", b"siblings", b"", value]).error(), "");
+    }
+    assert_eq!(client.call(&[b"FUNCTION", b"LOAD", FUNCTION]).error(), "");
+}
+
+fn contents(client: &mut Client) -> Vec<Reply> {
+    let mut all = run(
+        client,
+        "DBSIZE; GET flushed; HGETALL hash; PEXPIRETIME hash; LRANGE list 0 -1; XRANGE stream - +; XPENDING stream g;
+         SMEMBERS set; ZRANGE zset 0 -1 WITHSCORES; PFCOUNT sketch; GET counter; PEXPIRETIME expires; GET long;
+         FCALL answer 0; SELECT 3; GET elsewhere; SELECT 0",
+    );
+    all.extend(client.run("VC.GET siblings").array().pop());
+    all.extend(run(client, &numbered(KEYS, |n| format!("GET key:{n}"), ";")));
+    all
+}
+
+#[test]
+fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
+    let (old, dir) = (Cluster::start(4), tempfile::tempdir().unwrap());
+    let mut client = old.client(1);
+    fill(&mut client);
+    let script = client.call(&[b"SCRIPT", b"LOAD", b"return 7"]).text();
+    let first = back_up(&old, dir.path());
+    run(&mut client, "DEL key:1; SET key:2 new; HDEL hash field:7; INCR counter; INCR busy");
+    run(&mut client, "ACL SETUSER app on >secret ~* +@all");
+    let expected = contents(&mut client);
+    let (counted, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
+    let acknowledged = thread::scope(|scope| {
+        scope.spawn(|| {
+            for _ in (0..100_000).take_while(|_| !is_done.load(Ordering::SeqCst)) {
+                counted.store(client.run("INCR busy").integer(), Ordering::SeqCst);
+            }
+        });
+        eventually_equals("it is written", &true, || counted.load(Ordering::SeqCst) > 10);
+        let acknowledged = counted.load(Ordering::SeqCst);
+        back_up(&old, dir.path());
+        is_done.store(true, Ordering::SeqCst);
+        acknowledged
+    });
+    drop(old);
+    let largest =
+        tables(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
+    assert_eq!(largest.unwrap().nlink(), 2, "the second backup has not fetched it again");
+    fs::remove_dir_all(first).unwrap();
+
+    let new = Cluster::start(2);
+    let mut client = new.client(1);
+    for _twice in 0..2 {
+        gyre(&new, "restore", dir.path()).unwrap();
+        let differs = contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was);
+        assert_eq!(differs, None);
+    }
+    assert!(client.run("INCR busy").integer() > acknowledged);
+    assert_eq!(client.run("INCR counter"), Reply::Integer(7));
+    assert_eq!(run(&mut client, "RPUSH list last; LINDEX list -1")[1], Reply::bulk("last"));
+    assert_eq!(client.run(&format!("EVALSHA {script} 0")), Reply::Integer(7));
+    eventually_equals("users are back", &Reply::ok(), || client.run("AUTH app secret"));
+}
+
+#[test]
+fn what_was_deleted_or_changed_since_stays_so() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let mut client = cluster.client(0);
+    fill(&mut client);
+    run(&mut client, "ACL SETUSER app on >secret");
+    back_up(&cluster, dir.path());
+    run(
+        &mut client,
+        "DEL key:1 set; SET key:2 new; HDEL hash field:7; LPOP list 9; RPOP list; XTRIM stream MAXLEN 5; XACK stream g 1-11;
+         ZREM zset a; INCR counter; PERSIST expires; ACL DELUSER app; SELECT 3; FLUSHDB; SELECT 0",
+    );
+    let expected = contents(&mut client);
+    assert!(gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed since"));
+    assert_eq!(contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was), None);
+    assert_eq!(run(&mut client, "ACL LOAD; ACL USERS")[1], Reply::Array(vec![Reply::bulk("default")]));
+}
+
+#[test]
+fn a_backup_older_than_the_records_of_deletions_is_only_for_an_empty_cluster() {
+    let (old, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run(&mut old.client(0), "SET key 1");
+    back_up(&old, dir.path());
+    run(&mut old.client(0), "DEL key; CONFIG SET tombstone-grace 10");
+    let error = eventually("it is too old", || gyre(&old, "restore", dir.path()).err().ok_or(()));
+    assert!(error.contains("too old"), "{error}");
+    assert_eq!(old.client(0).run("EXISTS key"), Reply::Integer(0));
+    let new = Cluster::start_with(1, &["--tombstone-grace", "10"]);
+    gyre(&new, "restore", dir.path()).unwrap();
+    assert_eq!(new.client(0).run("GET key"), Reply::bulk("1"));
+    assert_refused(gyre(&new, "restore", dir.path()), "too old");
+    gyre(&new, "restore --revive", dir.path()).unwrap();
+}
+
+#[test]
+fn one_replica_may_be_missing_and_a_cluster_in_use_gets_what_it_lacks() {
+    let (mut old, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    run(&mut old.client(0), "MSET lost 1 deleted 1 changed 1; INCRBY counter 5; SADD set a");
+    old.nodes[2].kill();
+    old.wait_noticed(&[2]);
+    assert!(gyre(&old, "backup", dir.path()).unwrap().contains("is down"));
+    assert_refused(gyre(&old, "restore", dir.path()), "all nodes must be up");
+    old.nodes[1].kill();
+    old.wait_noticed(&[1, 2]);
+    assert_refused(gyre(&old, "backup", dir.path()), "too few replicas");
+
+    let new = Cluster::start(1);
+    let mut client = new.client(0);
+    run(&mut client, "GET lost; MSET deleted 2 changed 2; DEL deleted; INCR counter; SADD set b");
+    gyre(&new, "restore", dir.path()).unwrap();
+    assert_eq!(run(&mut client, "GET lost; GET changed; GET counter"), ["1", "2", "6"].map(Reply::bulk));
+    assert_eq!(run(&mut client, "EXISTS deleted; SCARD set"), [0, 2].map(Reply::Integer));
+}
+
+#[test]
+fn keys_that_have_lost_all_replicas_come_back_into_their_own_cluster() {
+    let mut cluster = Cluster::start_with(3, &["--replication-factor", "2"]);
+    let (dir, mut client) = (tempfile::tempdir().unwrap(), cluster.client(0));
+    run(&mut client, &numbered(100, |n| format!("SET key:{n} {n}"), ";"));
+    back_up(&cluster, dir.path());
+    let (seeds, ids) = (seeds(&cluster.nodes), [1, 2].map(|index| cluster.client(index).status("node")));
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    for (node, id) in cluster.nodes[1..].iter_mut().zip(&ids) {
+        node.lose_disk();
+        node.start(&["--seeds", &seeds, "--node-id", id, "--replication-factor", "2"]);
+    }
+    cluster.wait_formed();
+    let exists = format!("EXISTS {}", numbered(100, |n| format!("key:{n}"), " "));
+    eventually_equals("some are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
+    gyre(&cluster, "restore", dir.path()).unwrap();
+    eventually_equals("all are back", &Reply::Integer(100), || client.run(&exists));
+}
+
+#[test]
+fn damage_in_a_backup_is_found() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    assert_refused(gyre(&cluster, "restore", dir.path()), "no backup");
+    fill(&mut cluster.client(0));
+    let all = tables(&back_up(&cluster, dir.path()));
+    let table = all.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    let mut bytes = fs::read(table).unwrap();
+    bytes[100] ^= 1;
+    fs::write(table, &bytes).unwrap();
+    assert_refused(gyre(&cluster, "restore", dir.path()), "damaged");
+    assert_refused(gyre(&cluster, "backup", dir.path()), "damaged");
+    fs::write(table, &bytes[..100]).unwrap();
+    assert_refused(gyre(&cluster, "restore", dir.path()), "not as long");
+}
+
+#[test]
+fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
+    let mut cluster = Cluster::start(1);
+    let checkpoints = cluster.nodes[0].store_dir().with_file_name("checkpoints");
+    let (mut client, mut other) = (cluster.client(0), cluster.client(0));
+    run(&mut client, "GYRE BACKUP");
+    assert!(client.run("GYRE BACKUP CURRENT 0").text().starts_with("MANIFEST"));
+    for name in ["../../store/CURRENT", "/etc/passwd", "..", "."] {
+        assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR no file has such a name");
+    }
+    assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
+    let future = Record::of_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
+    for (rows, why) in [(future.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
+        assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(why), "{why}");
+    }
+    drop(client);
+    eventually_equals("it goes with its connection", &0, || fs::read_dir(&checkpoints).unwrap().count());
+    run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
+    run(&mut other, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
+    gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path()).unwrap();
+    run(&mut other, "AUTH app any");
+    assert!(other.run("GYRE BACKUP").error().starts_with("NOPERM"));
+    assert!(other.run("GYRE RESTORE users 254 rows").error().contains("may do everything"));
+    cluster.nodes[0].kill();
+    cluster.nodes[0].restart();
+    cluster.wait_formed();
+    assert!(!checkpoints.exists());
+}
