@@ -102,6 +102,10 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
             Ok(())
         })?
     };
+    // Not only once the cluster has formed: whoever starts nodes one after the other would wait for ever.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot tell systemd that the node has started");
+    }
     for signal in signals.forever() {
         if signal != SIGHUP {
             tracing::info!(signal, "stopping: no new connections, commands under way may end");

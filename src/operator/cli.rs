@@ -1,5 +1,5 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`, `hot`, `repair`,
-//! `import`, `export`, `backup`, `restore`, `version`.
+//! `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::config::table::SETTINGS;
 use crate::config::{Config, ConfigError};
 use crate::operator::status::StatusError;
 use crate::operator::status::repair::Scope;
-use crate::operator::{backup, dev, import, status};
+use crate::operator::{backup, dev, import, manual, status};
 
 /// The most nodes `gyre dev` starts.
 const DEV_NODES_MAX: u16 = 64;
@@ -69,6 +69,9 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
         Some(("restore", matches)) => {
             backup::restore(&target(matches), &directory(matches), matches.get_flag("revive"))
                 .map_err(|error| error.to_string())
+        }
+        Some(("manual", matches)) => {
+            manual::write(&command(), &directory(matches)).map_err(|error| error.to_string())
         }
         _ => {
             println!("gyre {}", env!("CARGO_PKG_VERSION"));
@@ -152,6 +155,11 @@ fn command() -> Command {
         .subcommand(export_command())
         .subcommand(backup_command())
         .subcommand(restore_command())
+        .subcommand(
+            Command::new("manual")
+                .about("Write man pages, and completions for bash, fish and zsh")
+                .arg(directory_argument("Below which, such as /usr/local/share")),
+        )
         .subcommand(Command::new("version").about("Show the version"))
 }
 

@@ -8,4 +8,5 @@ mod dev;
 mod exposition;
 pub mod gauges;
 mod import;
+mod manual;
 mod status;

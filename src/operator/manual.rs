@@ -1,0 +1,23 @@
+//! `gyre manual`: man pages and completions for shells, made of the command line.
+
+use std::path::Path;
+use std::{fs, io};
+
+use clap::Command;
+use clap_complete::Shell;
+
+/// Where each shell looks, below `share`.
+const COMPLETIONS: [(Shell, &str); 3] = [
+    (Shell::Bash, "bash-completion/completions"),
+    (Shell::Fish, "fish/vendor_completions.d"),
+    (Shell::Zsh, "zsh/vendor-completions"),
+];
+
+/// Writes them below `share`, such as `/usr/local/share`.
+pub fn write(command: &Command, share: &Path) -> io::Result<()> {
+    let made = |dir: &str| fs::create_dir_all(share.join(dir)).map(|()| share.join(dir));
+    for (shell, dir) in COMPLETIONS {
+        clap_complete::generate_to(shell, &mut command.clone(), "gyre", made(dir)?)?;
+    }
+    clap_mangen::generate_to(command.clone(), made("man/man1")?)
+}
