@@ -26,7 +26,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat redis-suite jobs jobs-long commands bench clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat redis-suite jobs jobs-long commands bench package package-check clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -47,7 +47,7 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
 	$(BLACKBOX) --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
@@ -111,6 +111,12 @@ commands: build ## write docs/compatibility.md: which commands of Redis there ar
 bench: build ## side by side with redis-server: a table, JSON and a plot
 	python3 benches/side_by_side.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE)
+
+package: build ## a .deb, a tarball, and what a container image is built from, in target/package
+	packaging/build.sh $(GYRE) $(TARGET)/package
+
+package-check: build ## install, upgrade and remove them in a Debian that is thrown away (needs root)
+	packaging/check.sh $(GYRE) $(TARGET)/package-check
 
 clean:
 	cargo clean

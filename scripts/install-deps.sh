@@ -16,6 +16,7 @@ fi
 needs=(
   "clang:clang"
   "cmake:cmake"
+  "dpkg-shlibdeps:dpkg-dev"
   "make:make"
   "g++:g++"
   "python3:python3"

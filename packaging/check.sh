@@ -1,0 +1,39 @@
+#!/usr/bin/env bash
+# Packs a gyre binary, and tries the packages in a Debian that is booted for that and thrown away. Needs root.
+#
+#   packaging/check.sh BINARY CACHE_DIRECTORY
+set -euo pipefail
+[ $# = 2 ] && [ "$(id -u)" = 0 ] || { echo "usage, as root: $0 BINARY CACHE_DIRECTORY" >&2; exit 2; }
+mkdir -p "$2"
+binary=$1 cache=$(realpath "$2") here=$(dirname "$(realpath "$0")")
+work=$(mktemp -d)
+trap 'rm -rf --one-file-system "$work"' EXIT
+
+if ! hash debootstrap systemd-nspawn buildah 2>/dev/null; then
+  apt-get update -qq
+  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap systemd-container buildah
+fi
+# The release of this machine: the binary needs its libraries.
+release=$(. /etc/os-release && echo "$VERSION_CODENAME")
+if [ ! -d "$cache/$release" ]; then
+  debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work/new" >/dev/null
+  mv "$work/new" "$cache/$release"
+fi
+if [ ! -x "$cache/python/bin/kubernetes-validate" ]; then
+  python3 -m venv "$cache/python"
+  "$cache/python/bin/pip" install -q kubernetes-validate==1.37.0
+fi
+"$cache/python/bin/kubernetes-validate" --strict "$here/kubernetes.yaml"
+
+cp -a "$cache/$release" "$work/root"
+check=$work/root/check
+"$here/build.sh" "$binary" "$check" 1 >/dev/null
+"$here/build.sh" "$binary" "$check" 2 >/dev/null
+buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs \
+  build --quiet --format docker --isolation chroot --output "type=tar,dest=$check/image.tar" "$check/container"
+cp "$here/check-inside.sh" "$check"
+
+timeout 600 systemd-nspawn --quiet --directory "$work/root" --private-network --register=no --keep-unit \
+  --link-journal=no --console=read-only --boot systemd.run=/check/check-inside.sh >"$work/console" || true
+[ -e "$check/passed" ] || { cat "$work/console" "$check/log"; exit 1; }
+echo "the .deb was installed, upgraded and removed; the tarball and the image's files run"
