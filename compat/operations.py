@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs every command of docs/operations.md, in its order, beside a cluster of three nodes, as the page says.
+"""Runs every indented command of docs/operations.md, in its order, beside a cluster of three nodes, as the page says.
 
 The ports of the page are moved to free ones. Exits non-zero at the first command that fails, or when a key that was
 written before is not there after it.
@@ -56,7 +56,8 @@ def main():
                 assert cli(base, "set", f"k{key}", str(key)) == "OK", key
             for text in blocks():
                 shells.append(run(move(text, base), directory, environment, log))
-                found = sum(cli(base, "get", f"k{key}") == str(key) for key in range(KEYS))
+                values = cli(base, "mget", *(f"k{key}" for key in range(KEYS))).split("\n")
+                found = sum(value == str(key) for key, value in enumerate(values))
                 if found != KEYS:
                     raise Broken(f"{KEYS - found} of {KEYS} keys are gone after\n{text}")
         except Broken as error:
