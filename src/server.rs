@@ -12,6 +12,7 @@ use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::accept::{self, Doors};
+use crate::client::commands::gyre::backup;
 use crate::client::connections::Connections;
 use crate::client::shared::Shared;
 use crate::config::{Config, peer_bind};
@@ -101,6 +102,10 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
             Ok(())
         })?
     };
+    // Not only once the cluster has formed: whoever starts nodes one after the other would wait for ever.
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot tell systemd that the node has started");
+    }
     for signal in signals.forever() {
         if signal != SIGHUP {
             tracing::info!(signal, "stopping: no new connections, commands under way may end");
@@ -181,6 +186,7 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
         StorageError::Damaged { .. } => StartError::Damaged { dir: config.dir.clone(), what },
         what => what.into(),
     })?;
+    backup::remove_checkpoints(&config.dir);
     store.maintain(config.disk_reserve as u64);
     if let Some(rejoin) = rejoin {
         rejoin.finish(&store, &config.dir)?;
