@@ -129,3 +129,10 @@ fn what_cannot_come_over_is_named() {
     assert!(failure(&node.operate(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
     assert!(failure(&node.operate(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
 }
+
+#[test]
+fn keys_of_a_database_that_there_is_not_go_nowhere_else() {
+    let cluster = Cluster::start_with(1, &["--databases", "2"]);
+    failure(&cluster.nodes[0].operate(&["import", DUMP]));
+    assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));
+}

@@ -30,6 +30,8 @@ pub(super) struct Replay {
     connection: Connection,
     /// What was selected last.
     db: u64,
+    /// The last database that the cluster is known to have.
+    db_max: u64,
     /// Keys that may expire too late.
     put_off: HashSet<KeyAt>,
 }
@@ -37,7 +39,7 @@ pub(super) struct Replay {
 impl Replay {
     pub(super) fn begin(target: &Target) -> Result<Replay, StatusError> {
         let connection = sink::connect(target)?;
-        Ok(Replay { target: target.clone(), connection, db: 0, put_off: HashSet::new() })
+        Ok(Replay { target: target.clone(), connection, db: 0, db_max: 0, put_off: HashSet::new() })
     }
 
     /// Runs `commands`. One at the end that was not written to its end is left out, as in Redis.
@@ -55,6 +57,14 @@ impl Replay {
                 Err(error) => return Err(ImportError::file(file, error)),
             };
             self.put_off.extend(put_off(&mut words, &mut self.db));
+            if self.db > self.db_max {
+                // Behind a SELECT that is refused commands would go to another database. This connection may be within MULTI.
+                let selected = redis::cmd("SELECT").arg(self.db).exec(&mut sink::connect(&self.target)?);
+                selected.map_err(|error| ImportError::Replay {
+                    reason: format!("database {}: {error}", self.db),
+                })?;
+                self.db_max = self.db;
+            }
             Cmd::new().arg(&words).write_packed_command(&mut packed);
             names.push(words.into_iter().take(2).collect::<Vec<_>>().join(&b' '));
             if names.len() == BATCH_COMMANDS || packed.len() >= BATCH_BYTES {

@@ -41,7 +41,7 @@ pub(super) enum Content<'a> {
     Dumped(&'a [u8]),
 }
 
-/// Commands on keys of one database, the first of which selects that.
+/// Commands on keys of one database.
 #[derive(Debug, Default)]
 struct Batch {
     db: u64,
@@ -89,10 +89,7 @@ impl Sink {
         if is_full || self.batch.db != db {
             self.flush()?;
         }
-        if self.batch.keys.is_empty() {
-            self.batch.db = db;
-            redis::cmd("SELECT").arg(db).write_packed_command(&mut self.batch.commands);
-        }
+        self.batch.db = db;
         command.write_packed_command(&mut self.batch.commands);
         self.batch.keys.push(key.to_vec());
         Ok(())
@@ -193,27 +190,35 @@ impl Writer {
         }
     }
 
+    /// The replies to so many `commands`. Fails if they should be tried again.
+    fn ask(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, StatusError> {
+        let replies = self.connection.req_packed_commands(commands, 0, count);
+        let replies = replies.map_err(|error| self.target.error(&error))?;
+        for reply in &replies {
+            if let Value::ServerError(error) = reply
+                && !is_about_key(error)
+            {
+                return Err(self.target.error(&error.clone().into()));
+            }
+        }
+        Ok(replies)
+    }
+
     /// Fails if the batch should be tried again.
     fn write(&mut self, batch: &Batch) -> Result<(), StatusError> {
         if !self.connection.is_open() {
             self.connection = connect(&self.target)?;
         }
-        let replies = self.connection.req_packed_commands(&batch.commands, 0, batch.keys.len() + 1);
-        let replies = replies.map_err(|error| self.target.error(&error))?;
-        let errors = replies.iter().filter_map(|reply| match reply {
-            Value::ServerError(error) => Some(error),
-            _ => None,
-        });
-        if let Some(error) = errors.clone().find(|error| !is_about_key(error)) {
-            return Err(self.target.error(&error.clone().into()));
-        }
-        let mut tally = lock(&self.tally);
-        if let Some(Value::ServerError(error)) = replies.first() {
+        // By itself: if it is refused, what follows would go to another database.
+        let selected = self.ask(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
+        if let Some(Value::ServerError(error)) = selected.first() {
             let why = format!("database {}: {}", batch.db, text(error));
-            batch.keys.iter().for_each(|key| tally.fail(key, &why));
+            batch.keys.iter().for_each(|key| lock(&self.tally).fail(key, &why));
             return Ok(());
         }
-        for (key, reply) in batch.keys.iter().zip(replies.iter().skip(1)) {
+        let replies = self.ask(&batch.commands, batch.keys.len())?;
+        let mut tally = lock(&self.tally);
+        for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
                 Value::ServerError(error) if error.code() == "BUSYKEY" => tally.kept += 1,
                 Value::ServerError(error) => tally.fail(key, &text(error)),
