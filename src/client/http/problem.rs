@@ -28,7 +28,8 @@ impl Problem {
     }
 
     pub fn unauthorized() -> Problem {
-        let header = Some((header::WWW_AUTHENTICATE, "Basic realm=\"gyre\", Bearer"));
+        // Bearer is taken too. But with both in one line Chromium does not ask for a password.
+        let header = Some((header::WWW_AUTHENTICATE, "Basic realm=\"gyre\""));
         Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "this needs a user and his password") }
     }
 
