@@ -260,7 +260,7 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
         (&[("kind", "single")][..], sum(|worker| worker.counter_rounds_single)),
         (&[("kind", "resolved")][..], sum(|worker| worker.counter_rounds_resolved)),
     ];
-    out.counters("gyre_counter_rounds_total", "Increments by how many rounds they took.", rounds);
+    out.counters("gyre_increment_rounds_total", "Increments by how many rounds they took.", rounds);
     let many = sum(|worker| worker.siblings_many);
     out.counter("gyre_siblings_many_total", "Writes with a context that left 25 siblings or more.", many);
     let merged = sum(|worker| worker.siblings_merged);

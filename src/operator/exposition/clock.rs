@@ -1,6 +1,6 @@
 //! What `/metrics` tells of clocks.
 
-use super::{Families, PeerGauges};
+use super::{Families, PeerGauges, float};
 
 /// How this node's clock stands.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) fn add(out: &mut Families, clock: &ClockGauges) {
     let help = "What the node adds to its wall clock to have the time it goes by.";
     out.real_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
     let help = "How far the node has stamped ahead of the time; others refuse more than max-clock-drift.";
-    out.gauge("gyre_clock_stamped_ahead_ms", help, clock.ahead_ms);
+    out.real_gauges("gyre_clock_stamped_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
     let help = "Messages refused because the clock of their sender was too far ahead.";
     out.counter("gyre_clock_refusals_total", help, clock.refusals);
 }
@@ -62,7 +62,7 @@ mod tests {
         for line in [
             "gyre_clock_agreed 0",
             "gyre_clock_correction_seconds -3600",
-            "gyre_clock_stamped_ahead_ms 7",
+            "gyre_clock_stamped_ahead_seconds 0.007",
             "gyre_clock_refusals_total 2",
             "gyre_peer_clock_skew_seconds{peer=\"a\"} 1.5",
             "gyre_peer_clock_skew_error_seconds{peer=\"a\"} 0.00025",
