@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use gyre_cluster::clock::agreement::ClockState;
 use gyre_cluster::control::Status;
+use gyre_cluster::topology::MemberState;
 
 use crate::client::commands::gyre::status::phi_of;
 use crate::client::commands::gyre::{purge, repair};
@@ -19,7 +20,11 @@ pub fn exposition(node: &Node, shared: &Shared) -> String {
 
 fn gauges(node: &Node, shared: &Shared) -> Gauges {
     let (clients, control) = (&shared.clients, Status::clone(&node.control.load()));
-    let peers = node.peers.all().into_iter().map(|(id, up, statistics)| PeerGauges {
+    let topology = node.topology.load();
+    let state = |id| (**topology).as_ref().and_then(|topology| topology.state(id));
+    // Who has left would be down for ever, and keep an alert firing.
+    let peers = node.peers.all().into_iter().filter(|(id, ..)| state(*id) != Some(MemberState::Left));
+    let peers = peers.map(|(id, up, statistics)| PeerGauges {
         node: id.to_string(),
         up,
         queued_bytes: statistics.queued() as u64,
@@ -47,7 +52,7 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
         health: health::of(node),
         coordinators: node.coordinators(),
         ring_members: node.ring().members().len() as u64,
-        ring_epoch: (**node.topology.load()).as_ref().map_or(0, |topology| topology.plan.epoch),
+        ring_epoch: (**topology).as_ref().map_or(0, |topology| topology.plan.epoch),
         ring_progress: control.progress,
         store_poisoned: node.store.poisoned().is_some(),
         clock: ClockGauges {

@@ -202,3 +202,12 @@ fn a_password_guards_keys_and_too_few_nodes_are_told() {
     assert!(refused.text().contains("UNAVAILABLE needed 2 alive 1"), "{refused:?}");
     assert_eq!(send(port, "GET", "/kv/k?consistency=one", &[token], b"").text(), "v");
 }
+
+#[test]
+fn a_node_that_has_left_is_no_peer_that_is_down() {
+    let (nodes, http, _dir) = start(2, &["--replication-factor", "1"]);
+    let is_peer = || get(http[0], "/metrics").text().contains("gyre_peer_up{");
+    assert!(is_peer());
+    assert_eq!(nodes[1].client().run("GYRE TOPOLOGY LEAVE"), Reply::ok());
+    eventually("it is gone", || if is_peer() { Err(()) } else { Ok(()) });
+}
