@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use tokio_util::io::poll_read_buf;
 
 use crate::client::patience::Unread;
+use crate::client::registry::Buffers;
 use crate::client::session::Session;
 use crate::config::Config;
 use crate::net::{Reader, Sender, Sent, Writer};
@@ -128,6 +129,20 @@ impl Connection {
             session.connections.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
             self.close();
         }
+    }
+
+    /// Tells CLIENT LIST what the connection holds.
+    pub fn note_buffers(&self) {
+        let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
+        let behind = pipeline.unsent() - pipeline.out.len();
+        *entry.buffers.lock() = Buffers {
+            input_bytes: buffer.len(),
+            input_free_bytes: buffer.capacity() - buffer.len(),
+            output_bytes: pipeline.out.capacity(),
+            unsent_bytes: pipeline.unsent().saturating_sub(self.sender.sent()),
+            total_bytes: buffer.capacity() + pipeline.out.capacity() + behind,
+        };
+        entry.settings.lock().multi = settings.multi;
     }
 
     /// Whether more is to be read from the client now.

@@ -385,6 +385,7 @@ impl Clients for Connections {
 
     fn close_overdue(&self, now: MonoMicros, config: &Config) {
         for connection in self.all() {
+            connection.note_buffers();
             let overdue = connection.session.borrow().overdue(now, config);
             if let Some(reason) = overdue {
                 tracing::debug!(client = %connection.session.borrow().entry.address, "closing: {reason}");

@@ -29,12 +29,28 @@ pub struct ClientEntry {
     pub settings: Mutex<SessionSettings>,
     /// The [number](crate::client::table::Command::number) of its last command.
     pub last_command: AtomicUsize,
+    /// As its worker saw them last. It looks once a second, so that no command pays for this.
+    pub buffers: Mutex<Buffers>,
     mailbox: Mailbox,
     /// Where its worker has it.
     reader: OnceLock<Reader>,
     killed: AtomicBool,
     /// Ends the waiting of a command that has asked to wait.
     unblock: Mutex<Option<oneshot::Sender<Unblocked>>>,
+}
+
+/// What a connection holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Buffers {
+    /// Read and not yet taken, and the room behind that.
+    pub input_bytes: usize,
+    pub input_free_bytes: usize,
+    /// The size of the buffer of replies.
+    pub output_bytes: usize,
+    /// Replies that the socket has not taken, within that buffer or behind it.
+    pub unsent_bytes: usize,
+    /// All of these, each once.
+    pub total_bytes: usize,
 }
 
 /// What a client is told whose waiting another one ends.
@@ -59,6 +75,7 @@ impl ClientEntry {
             commands: AtomicU64::new(0),
             settings: Mutex::new(settings),
             last_command: AtomicUsize::new(0),
+            buffers: Mutex::default(),
             mailbox,
             reader: OnceLock::new(),
             killed: AtomicBool::new(false),

@@ -7,7 +7,7 @@ use gyre_cluster::time::MonoMicros;
 use gyre_protocol::Resp;
 
 use crate::client::commands::client::tracking;
-use crate::client::registry::ClientEntry;
+use crate::client::registry::{Buffers, ClientEntry};
 use crate::client::settings::SessionSettings;
 
 /// The line of `entry`, whose last command is `command`.
@@ -17,7 +17,7 @@ pub fn of(entry: &ClientEntry, settings: &SessionSettings, command: &str, now: M
     line
 }
 
-/// Appends the line of `entry`, without its line end. Buffer sizes, which live on the connection's worker, read 0.
+/// Appends the line of `entry`, without its line end. Fields for what only Redis has read 0.
 pub fn write(
     out: &mut Vec<u8>,
     entry: &ClientEntry,
@@ -35,6 +35,10 @@ pub fn write(
     let redirection = tracking::redirection(settings);
     let ByKind { channels, patterns, shards } = settings.subscriptions;
     let multi = settings.multi.map_or("-1".into(), |multi| multi.count.to_string());
+    let Buffers { input_bytes, input_free_bytes, output_bytes, unsent_bytes, total_bytes } =
+        *entry.buffers.lock();
+    let queued = settings.multi.map_or(0, |multi| multi.bytes);
+    let events = if unsent_bytes > 0 { "rw" } else { "r" };
     // Writing to a vector cannot fail; one expression keeps the order of the fields visible.
     let _infallible = write!(out, "id={id} addr={address} laddr={local_address} fd={descriptor} name=")
         .and_then(|()| out.write_all(&settings.name))
@@ -42,8 +46,9 @@ pub fn write(
             write!(out, " age={age} idle={idle} flags={} db={}", flags(settings, entry), settings.db)
         })
         .and_then(|()| write!(out, " sub={channels} psub={patterns} ssub={shards} multi={multi}"))
-        .and_then(|()| out.write_all(b" qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0"))
-        .and_then(|()| out.write_all(b" rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=0 events=r"))
+        .and_then(|()| write!(out, " qbuf={input_bytes} qbuf-free={input_free_bytes} argv-mem=0"))
+        .and_then(|()| write!(out, " multi-mem={queued} rbs={output_bytes} rbp=0 obl=0 oll=0"))
+        .and_then(|()| write!(out, " omem={unsent_bytes} tot-mem={} events={events}", total_bytes + queued))
         .and_then(|()| write!(out, " cmd={command} user="))
         .and_then(|()| out.write_all(&settings.user.name))
         .and_then(|()| write!(out, " redir={redirection} resp={resp} lib-name="))

@@ -88,7 +88,8 @@ pub fn list(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
             line::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
         } else {
             let command = table::all().get(entry.last_command.load(Ordering::Relaxed));
-            let command = command.map_or("unknown", |command| command.name);
+            let command = command.filter(|_| entry.commands.load(Ordering::Relaxed) > 0);
+            let command = command.map_or("NULL", |command| command.name);
             line::write(&mut text, entry, &entry.settings.lock().clone(), command, cx.now.mono);
         }
         text.push(b'\n');
