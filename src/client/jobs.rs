@@ -20,7 +20,7 @@ use crate::client::commands::{Arguments, CommandError, Context};
 use crate::client::connections::Connections;
 use crate::client::notifications;
 use crate::client::scripts;
-use crate::client::shared::Shared;
+use crate::client::seeing;
 use crate::client::table::{self, Command, Run};
 use crate::client::transaction;
 use crate::worker::Worker;
@@ -317,7 +317,7 @@ impl Drop for Guest<'_> {
 }
 
 /// Tells `node` a request of `words` and `numbers`. `None`: it does not answer.
-async fn tell(
+pub async fn tell(
     worker: &Rc<Worker>,
     node: NodeId,
     words: &[&[u8]],
@@ -365,6 +365,7 @@ enum Errand {
     CallOff { guest: u64, db: u8, key: Vec<u8> },
     Kill,
     RenewUsers,
+    See(Arguments),
 }
 
 impl Errand {
@@ -384,13 +385,14 @@ impl Errand {
             CALL_OFF => Some(Errand::CallOff { guest: number(2)?, db: byte(3)?, key: args.arg(1).to_vec() }),
             KILL => Some(Errand::Kill),
             RENEW_USERS => Some(Errand::RenewUsers),
+            seeing::SEE => Some(Errand::See(args.to_owned())),
             _ => None,
         }
     }
 
     /// Does it. Answers what [`tell`] gives.
-    async fn run(self, worker: &Rc<Worker>, shared: &Shared) -> Vec<u8> {
-        let waits = &worker.node().waits;
+    async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
+        let (waits, shared) = (&worker.node().waits, &connections.shared);
         match self {
             Errand::Wait { guest, db, key, wanted, since } => {
                 waits.wait_for_guest(guest, wait_here(worker, db, &key, wanted, since)).await;
@@ -401,6 +403,7 @@ impl Errand {
             Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
             Errand::Kill => {}
             Errand::RenewUsers => _ = users::renew(worker, shared).await,
+            Errand::See(words) => return Box::pin(seeing::answer(worker, connections, words.args())).await,
         }
         Vec::new()
     }
@@ -456,7 +459,7 @@ impl Connections {
         tokio::task::spawn_local(async move {
             let mut out = Vec::new();
             if let Some(errand) = errand {
-                out = errand.run(&worker, &self.shared).await;
+                out = errand.run(&worker, &self).await;
             }
             if let Some(job) = job {
                 // He may have been deleted meanwhile.

@@ -34,6 +34,7 @@ mod patience;
 mod places;
 pub mod registry;
 mod scripts;
+pub mod seeing;
 pub mod settings;
 pub mod shared;
 pub mod slowlog;

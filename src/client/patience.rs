@@ -35,14 +35,14 @@ impl Session {
     /// How much it may leave unread.
     pub fn output_limit(&self, config: &Config) -> OutputLimit {
         let limits = config.client_output_buffer_limit;
-        if self.settings.is_subscriber() { limits.pubsub } else { limits.normal }
+        if self.settings.is_listener() { limits.pubsub } else { limits.normal }
     }
 
     /// Why its connection is to be closed at `now`, if it is.
     pub fn overdue(&self, now: MonoMicros, config: &Config) -> Option<&'static str> {
         let silent = now.since(self.entry.last_active());
         let timeout = Duration::from_secs(config.timeout_seconds);
-        let is_idle = self.pipeline.waiting() == 0 && !self.settings.is_subscriber();
+        let is_idle = self.pipeline.waiting() == 0 && !self.settings.is_listener();
         if !timeout.is_zero() && silent > timeout && is_idle {
             Some("idle for longer than `timeout`")
         } else if self.settings.standing == Standing::LoggedOut && silent > LOGIN_TIME_MAX {

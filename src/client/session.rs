@@ -202,7 +202,7 @@ impl Session {
                         buffer = BytesMut::from(&buffer[..]);
                     }
                 }
-                Ok(Parsed::Request { consumed }) => match self.take(parser.args(&buffer), turn) {
+                Ok(Parsed::Request { consumed }) => match self.take_seen(parser.args(&buffer), turn) {
                     Taken::Yes => buffer.advance(consumed),
                     Taken::Blocked => {
                         self.parsed = Some(consumed);
@@ -228,7 +228,7 @@ impl Session {
             self.stall = Some(Stall::Links);
         } else {
             turn.shell.outboxes.operands.lend(request.clone());
-            if let Taken::Blocked = self.take(parser.args(&request), turn) {
+            if let Taken::Blocked = self.take_seen(parser.args(&request), turn) {
                 self.stall = Some(Stall::Commands);
             }
             turn.shell.outboxes.operands.lend(Bytes::new());
@@ -350,7 +350,7 @@ impl Session {
     }
 
     /// Answers or starts one request, unless it must wait.
-    fn take(&mut self, args: Args<'_>, turn: &mut Turn<'_>) -> Taken {
+    pub(super) fn take(&mut self, args: Args<'_>, turn: &mut Turn<'_>) -> Taken {
         let command = match table::resolve(args) {
             Ok(command) => command,
             Err(_) if is_http_word(args.arg(0)) => {

@@ -83,6 +83,8 @@ pub struct SessionSettings {
     pub tracking: Option<Tracking>,
     /// To how many names of each kind it listens.
     pub subscriptions: ByKind<usize>,
+    /// `MONITOR`: the name under which nodes know it.
+    pub monitor: Option<u64>,
     /// What is queued since MULTI.
     pub multi: Option<Multi>,
     /// How many keys it watches.
@@ -114,6 +116,7 @@ impl SessionSettings {
             no_touch: false,
             tracking: None,
             subscriptions: ByKind::default(),
+            monitor: None,
             multi: None,
             watched: 0,
             close_after_reply: false,
@@ -139,6 +142,11 @@ impl SessionSettings {
         } else if let Some(multi) = &mut self.multi {
             multi.is_aborted = true;
         }
+    }
+
+    /// Whether it is sent things without asking again: a subscriber or a monitor.
+    pub fn is_listener(&self) -> bool {
+        self.is_subscriber() || self.monitor.is_some()
     }
 
     /// Whether the connection has subscribed to anything.

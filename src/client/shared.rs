@@ -13,6 +13,8 @@ use crate::client::commands::ahead::Ahead;
 use crate::client::metrics::Metrics;
 use crate::client::registry::ClientRegistry;
 use crate::client::scripts::Scripts;
+use crate::client::seeing::monitor::Monitors;
+use crate::client::seeing::report::Meter;
 use crate::client::slowlog::SlowLog;
 use crate::client::transaction::GroupKey;
 
@@ -26,6 +28,8 @@ pub struct Shared {
     pub http: AtomicUsize,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
+    pub meter: Meter,
+    pub monitors: Monitors,
     /// What SCAN has read ahead.
     pub scans: Ahead,
     /// What clients keep of what they have read.
@@ -58,6 +62,8 @@ impl Shared {
             blocked: AtomicUsize::new(0),
             metrics: Metrics::new(workers),
             slowlog: SlowLog::default(),
+            meter: Meter::default(),
+            monitors: Monitors::default(),
             scans: Ahead::default(),
             copies: Mutex::default(),
             channels: Mutex::default(),

@@ -82,7 +82,7 @@ impl SlowLog {
 }
 
 /// The arguments as Redis logs them: `... (3 more arguments)`, `... (7 more bytes)`, and no passwords.
-fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
     let kept: Vec<&[u8]> =
         arguments.take(if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }).collect();
@@ -109,7 +109,8 @@ fn is_password(arguments: &[&[u8]], at: usize) -> bool {
     is(0, "auth") && at > 0 || is_set && follows(&["requirepass", "cluster-secret", "masterauth"])
 }
 
-fn cut(argument: &[u8]) -> Vec<u8> {
+/// An argument as Redis logs it.
+pub fn cut(argument: &[u8]) -> Vec<u8> {
     match argument.split_at_checked(ARGUMENT_BYTES_MAX) {
         Some((start, rest)) if !rest.is_empty() => {
             let mut short = start.to_vec();

@@ -30,7 +30,6 @@ pub(super) const ABSENT: &[&str] = &[
     "memory|stats",
     "migrate",
     "module",
-    "monitor",
     "pfdebug",
     "pfselftest",
     "psync",

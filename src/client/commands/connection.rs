@@ -70,6 +70,7 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
     settings.no_evict = false;
     settings.no_touch = false;
     settings.tracking = None;
+    settings.monitor = None;
     settings.subscriptions = ByKind::default();
     (settings.multi, settings.watched) = (None, 0);
     Reply::simple("RESET")

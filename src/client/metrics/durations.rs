@@ -1,6 +1,7 @@
 //! How long calls took, in histograms whose buckets are at most an eighth as wide as their values.
 
 use histogram::{AtomicHistogram, Config, Histogram};
+use serde::{Deserialize, Serialize};
 
 /// 2^3 buckets for each doubling, up to 2^32 microseconds: over an hour.
 const SHAPE: Config = match Config::new(3, 32) {
@@ -33,12 +34,29 @@ impl Recorder {
 }
 
 /// Durations at rest.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "Vec<u32>", try_from = "Vec<u32>")]
 pub struct Durations(Histogram);
 
 impl Default for Durations {
     fn default() -> Self {
         Durations(Histogram::with_config(&SHAPE))
+    }
+}
+
+/// The count of each bucket, as other nodes are told those of a few seconds. Sums of them cannot overflow.
+impl From<Durations> for Vec<u32> {
+    fn from(durations: Durations) -> Vec<u32> {
+        durations.0.as_slice().iter().map(|count| u32::try_from(*count).unwrap_or(u32::MAX)).collect()
+    }
+}
+
+impl TryFrom<Vec<u32>> for Durations {
+    type Error = histogram::Error;
+
+    fn try_from(counts: Vec<u32>) -> Result<Durations, Self::Error> {
+        let counts = counts.into_iter().map(u64::from).collect();
+        Histogram::from_buckets(SHAPE.grouping_power(), SHAPE.max_value_power(), counts).map(Durations)
     }
 }
 

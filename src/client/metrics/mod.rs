@@ -17,7 +17,8 @@ use parking_lot::Mutex;
 
 use crate::client::table::{self, Command};
 
-use durations::{Durations, Recorder};
+pub use durations::Durations;
+use durations::Recorder;
 use latency::LatencyMonitor;
 
 /// How many kinds of error INFO tells apart, as in Redis; further ones are not counted.
@@ -304,7 +305,8 @@ impl CommandStats {
         }
     }
 
-    fn since(&self, then: &CommandStats) -> CommandStats {
+    /// What was counted since `then`.
+    pub fn since(&self, then: &CommandStats) -> CommandStats {
         CommandStats {
             name: self.name,
             calls: self.calls.saturating_sub(then.calls),

@@ -57,10 +57,11 @@ pub fn write(
         .and_then(|()| out.write_all(&settings.library_version));
 }
 
-/// The letters of `flags=`: `P` subscriber, `x` in MULTI, `b` waits in a blocking command, `r` read-only, `e` no-evict, `T` no-touch, `t` tracking, `R` whom
+/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in MULTI, `b` waits in a blocking command, `r` read-only, `e` no-evict, `T` no-touch, `t` tracking, `R` whom
 /// it redirects to is gone, `N` none of them.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let letters = [
+        (settings.monitor.is_some(), 'O'),
         (settings.is_subscriber(), 'P'),
         (settings.multi.is_some(), 'x'),
         (entry.is_blocked(), 'b'),

@@ -20,17 +20,7 @@ const SHOWN_MAX: i64 = 128;
 pub async fn hotkeys(cx: &Context, args: &Arguments) -> Answer {
     let count = if args.len() > 2 { integer(args.get(2))? } else { SHOWN };
     let count = usize::try_from(count.clamp(0, SHOWN_MAX)).unwrap_or_default();
-    let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
-    // What the cluster keeps for itself, such as its users, is in databases beyond.
-    let databases = cx.node().config.load().databases;
-    let chosen = cx.hot_keys().await.into_iter().filter(|one| usize::from(one.db) < databases);
-    for HotKey { db, key, reads, writes } in chosen {
-        let sum = keys.entry((db, key)).or_default();
-        (sum.0, sum.1) = (sum.0 + reads, sum.1 + writes);
-    }
-    let mut keys: Vec<_> = keys.into_iter().collect();
-    keys.sort_by_key(|(_, (reads, writes))| Reverse(reads + writes));
-    keys.truncate(count);
+    let keys = hottest(cx, count).await;
     let shown = gather(keys, |((db, key), (reads, writes))| async move {
         let record = cx.read(db, &key).await?;
         Ok::<_, CommandError>(Reply::map([
@@ -42,4 +32,20 @@ pub async fn hotkeys(cx: &Context, args: &Arguments) -> Answer {
         ]))
     });
     Ok(Reply::Array(shown.await?))
+}
+
+/// So many keys with their databases, and their reads and writes in a second; the hottest first.
+pub async fn hottest(cx: &Context, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
+    let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
+    // What the cluster keeps for itself, such as its users, is in databases beyond.
+    let databases = cx.node().config.load().databases;
+    let chosen = cx.hot_keys().await.into_iter().filter(|one| usize::from(one.db) < databases);
+    for HotKey { db, key, reads, writes } in chosen {
+        let sum = keys.entry((db, key)).or_default();
+        (sum.0, sum.1) = (sum.0 + reads, sum.1 + writes);
+    }
+    let mut keys: Vec<_> = keys.into_iter().collect();
+    keys.sort_by_key(|(_, (reads, writes))| Reverse(reads + writes));
+    keys.truncate(count);
+    keys
 }

@@ -4,7 +4,7 @@ pub mod hot;
 pub mod purge;
 pub mod repair;
 pub mod status;
-mod topology;
+pub mod topology;
 
 use gyre_cluster::control::Input;
 use gyre_cluster::node::NodeId;

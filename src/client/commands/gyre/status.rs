@@ -55,15 +55,19 @@ pub fn status(node: &Node) -> Reply {
 fn clock(node: &Node) -> [(&'static str, Reply); 5] {
     let control = node.control.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
-    let warnings =
-        clocks::warnings(&control, &node.clock, node.now()).into_iter().chain(storekeeping::warning(node));
     [
         ("clock", Reply::text(control.clock.state.name())),
         ("clock-correction-ms", Reply::Double(millis(control.clock.correction_us))),
         ("clock-votes", Reply::count(control.clock.votes)),
         ("clock-stamped-ahead-ms", number(ahead_ms)),
-        ("warnings", Reply::Array(warnings.map(Reply::text).collect())),
+        ("warnings", Reply::Array(warnings(node).into_iter().map(Reply::text).collect())),
     ]
+}
+
+/// What an operator should know of this node's clock and store.
+pub fn warnings(node: &Node) -> Vec<String> {
+    let of_clocks = clocks::warnings(&node.control.load(), &node.clock, node.now());
+    of_clocks.into_iter().chain(storekeeping::warning(node)).collect()
 }
 
 fn millis(micros: i64) -> f64 {
@@ -188,7 +192,7 @@ fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply 
 }
 
 /// What `peer` says of itself: "ok", "stopping", "full" if its disk is, or "failed" if its store accepts nothing any more.
-fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
+pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
         StoreState::Failed => "failed",
         StoreState::Full => "full",

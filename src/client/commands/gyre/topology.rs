@@ -167,7 +167,7 @@ pub fn change(node: &Node) -> Option<String> {
 }
 
 /// How far the node `id` says that it is with the plan of `epoch`.
-fn progress(node: &Node, control: &Status, epoch: u64, id: NodeId) -> Progress {
+pub fn progress(node: &Node, control: &Status, epoch: u64, id: NodeId) -> Progress {
     let said = control.peer(id).and_then(|view| view.about.as_ref()).map(|about| about.progress);
     let said = if id == node.id { Some(control.progress) } else { said };
     said.filter(|said| said.epoch == epoch).unwrap_or_default()

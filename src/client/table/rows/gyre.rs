@@ -1,6 +1,7 @@
 //! What Redis does not have.
 
 use crate::client::commands::{gyre, replicas, siblings};
+use crate::client::seeing;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, categories, flags, keys};
 
 /// What rows leave out.
@@ -69,6 +70,31 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Returns the keys that clients of this node ask for most, and how often.",
         complexity: "O(N) where N is the number of keys that are returned",
         arguments: "[count:integer]",
+        ..ROW
+    },
+    Command {
+        name: "gyre|overview",
+        run: Run::Task(|cx, _| Box::pin(seeing::overview::overview(cx))),
+        arity: 2,
+        flags: flags("admin noscript no_multi"),
+        tips: &["nondeterministic_output"],
+        waits: true,
+        since: "0.2.0",
+        summary: "Returns state, load, commands, hot keys and slow commands of all nodes, as JSON.",
+        complexity: "O(N) where N is the number of nodes",
+        ..ROW
+    },
+    Command {
+        name: "gyre|all",
+        run: Run::Task(|cx, args| Box::pin(seeing::all(cx, args))),
+        arity: -4,
+        flags: flags("admin noscript no_multi"),
+        tips: &["nondeterministic_output"],
+        waits: true,
+        since: "0.2.0",
+        summary: "Returns what each node answers to SLOWLOG, LATENCY, CLIENT LIST or ACL LOG.",
+        complexity: "O(N) where N is the number of nodes",
+        arguments: "command subcommand [arg...]",
         ..ROW
     },
     Command {

@@ -1,6 +1,7 @@
 //! What a server says about its memory, its slow commands and its delays.
 
 use crate::client::commands::{latency, object, slowlog};
+use crate::client::seeing::monitor;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, flags, keys};
 
 /// What rows leave out.
@@ -27,6 +28,16 @@ pub(super) const ROWS: &[Command] = &[
         ..ROW
     },
     Command { name: "memory|help", group: Group::Server, since: "4.0.0", ..HELP },
+    Command {
+        name: "monitor",
+        run: Run::Task(|cx, _| Box::pin(monitor::monitor(cx))),
+        arity: 1,
+        // Redis has `loading`, too. But a node that does not know its users yet lets everybody run those.
+        flags: flags("admin noscript stale no_multi"),
+        since: "1.0.0",
+        summary: "Listen for all requests received by the cluster in real time",
+        ..ROW
+    },
     Command {
         name: "slowlog",
         group: Group::Server,

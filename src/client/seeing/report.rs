@@ -1,0 +1,205 @@
+//! What one node says of itself for the [overview](super::overview). It travels as JSON, so fields may be added.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use gyre_storage::KeyRef;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::client::commands::Context;
+use crate::client::commands::gyre::{hot, repair, status};
+use crate::client::commands::info::process::Process;
+use crate::client::metrics::{CommandStats, Durations, Metrics};
+use crate::client::slowlog;
+
+/// Rates are those between two looks. Whoever looks sooner is told the same again.
+const WINDOW_MIN: Duration = Duration::from_millis(900);
+/// An earlier look says nothing of the present.
+const WINDOW_MAX: Duration = Duration::from_secs(10);
+/// Then the node measures for so long.
+const WINDOW_FIRST: Duration = Duration::from_millis(200);
+/// How many hot keys and slow commands a node tells.
+const ENTRIES_MAX: usize = 32;
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub load: Load,
+    pub warnings: Vec<String>,
+    pub commands: Vec<Calls>,
+    /// With their hashes: long names are cut.
+    pub hot_keys: Vec<(u64, Hot)>,
+    pub slow: Vec<Slow>,
+}
+
+/// What a node uses, and what it is behind with.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    pub uptime_seconds: u64,
+    pub clients: usize,
+    /// 100 is one core.
+    pub cpu_percent: f64,
+    pub memory_bytes: u64,
+    /// In table files and memtables: about what the disk holds.
+    pub data_bytes: u64,
+    pub disk_free_bytes: u64,
+    /// Keys that others have missed, once for each of them.
+    pub hints: u64,
+    /// The longest that a slot was not compared; `None` without other replicas.
+    pub repair_age_seconds: Option<u64>,
+}
+
+/// The calls of one command, of late.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Calls {
+    pub name: String,
+    pub per_second: f64,
+    pub errors_per_second: f64,
+    pub durations: Durations,
+}
+
+/// A key that is asked for often.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Hot {
+    pub key: String,
+    pub db: u8,
+    pub reads_per_second: u64,
+    pub writes_per_second: u64,
+}
+
+/// An entry of the slow log.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Slow {
+    pub node: String,
+    pub client: String,
+    pub age_seconds: u64,
+    pub duration_us: u64,
+    pub command: String,
+}
+
+impl Report {
+    pub(super) async fn of(cx: &Context) -> Report {
+        let (node, shared) = (cx.node(), cx.shared());
+        let Rates { cpu_percent, memory_bytes, commands } = shared.meter.read(&shared.metrics).await;
+        let hot_keys = hot::hottest(cx, ENTRIES_MAX).await.into_iter().map(|((db, key), (reads, writes))| {
+            let (hash, key) = (KeyRef::new(db, &key).hash64(), printable(&slowlog::cut(&key)));
+            (hash, Hot { key, db, reads_per_second: reads, writes_per_second: writes })
+        });
+        let (store, now, address) = (node.store.stats(), cx.now(), node.member().client_addr);
+        let slow = shared.slowlog.latest(ENTRIES_MAX).into_iter().map(|entry| Slow {
+            node: address.to_string(),
+            client: entry.address.to_string(),
+            age_seconds: (now.0 / 1_000).saturating_sub(entry.unix_seconds),
+            duration_us: entry.micros,
+            command: printable(&slowlog::cut(&entry.arguments.join(&b' '))),
+        });
+        let load = Load {
+            uptime_seconds: node.uptime().as_secs(),
+            clients: shared.clients.len(),
+            cpu_percent,
+            memory_bytes,
+            data_bytes: store.engine.table_bytes + store.engine.memtable_bytes,
+            disk_free_bytes: store.disk.free,
+            hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
+            repair_age_seconds: repair::oldest_seconds(&node.control.load().repair, now, node.started_at),
+        };
+        let warnings = status::warnings(node);
+        Report { load, warnings, commands, hot_keys: hot_keys.collect(), slow: slow.collect() }
+    }
+}
+
+/// Turns counters into rates, whenever somebody looks.
+#[derive(Default)]
+pub struct Meter(Mutex<Option<(Arc<Sample>, Rates)>>);
+
+struct Sample {
+    at: Instant,
+    process: Process,
+    commands: Vec<CommandStats>,
+}
+
+#[derive(Clone)]
+struct Rates {
+    cpu_percent: f64,
+    memory_bytes: u64,
+    commands: Vec<Calls>,
+}
+
+impl Meter {
+    async fn read(&self, metrics: &Metrics) -> Rates {
+        let last = self.0.lock().clone();
+        let then = match last {
+            Some((then, rates)) if then.at.elapsed() < WINDOW_MIN => return rates,
+            Some((then, _)) if then.at.elapsed() < WINDOW_MAX => then,
+            _ => {
+                let then = Arc::new(Sample::of(metrics));
+                tokio::time::sleep(WINDOW_FIRST).await;
+                then
+            }
+        };
+        let now = Sample::of(metrics);
+        let rates = now.since(&then);
+        *self.0.lock() = Some((Arc::new(now), rates.clone()));
+        rates
+    }
+}
+
+impl Sample {
+    fn of(metrics: &Metrics) -> Sample {
+        Sample { at: Instant::now(), process: Process::read(), commands: metrics.commands_since_start() }
+    }
+
+    fn since(&self, then: &Sample) -> Rates {
+        let rate = |count: u64| count as f64 / self.at.duration_since(then.at).as_secs_f64();
+        let cpu_ms = |sample: &Sample| sample.process.user_millis + sample.process.system_millis;
+        // To look is no traffic.
+        let changed = self.commands.iter().zip(&then.commands);
+        let changed = changed.filter(|(now, then)| now != then && now.name != "gyre|overview");
+        let commands = changed.map(|(now, then)| now.since(then)).map(|stats| Calls {
+            name: stats.name.into(),
+            per_second: rate(stats.calls + stats.rejected),
+            errors_per_second: rate(stats.failed + stats.rejected),
+            durations: stats.latency,
+        });
+        Rates {
+            cpu_percent: rate(cpu_ms(self).saturating_sub(cpu_ms(then))) / 10.0,
+            memory_bytes: self.process.resident_bytes,
+            commands: commands.collect(),
+        }
+    }
+}
+
+/// A client's bytes as text that does nothing to a terminal.
+fn printable(bytes: &[u8]) -> String {
+    let chunks = bytes.utf8_chunks();
+    chunks
+        .map(|chunk| format!("{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::table::lookup;
+
+    #[test]
+    fn rates_are_of_what_happened_between_two_samples() {
+        let (metrics, get) = (Metrics::new(1), lookup(b"get").unwrap());
+        let worker = metrics.worker(0);
+        worker.record(lookup(b"set").unwrap(), 5);
+        worker.record(get, 9_000);
+        let then = Sample::of(&metrics);
+        (0..10).for_each(|_| worker.record(get, 8));
+        worker.count_failed(get);
+        let now = Sample { at: then.at + Duration::from_secs(2), ..Sample::of(&metrics) };
+        let [calls] = &now.since(&then).commands[..] else { panic!("one command") };
+        assert_eq!((calls.per_second, calls.errors_per_second, calls.durations.quantile(1.0)), (5.0, 0.5, 8));
+    }
+
+    #[test]
+    fn letters_stay_and_other_bytes_are_escaped() {
+        assert_eq!(printable(b"k\xc3\xa4se\x1b[2J\n\xff"), r"käse\u{1b}[2J\n\xff");
+    }
+}
