@@ -1,5 +1,5 @@
 //! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`, `hot`, `repair`,
-//! `import`, `export`, `version`.
+//! `top`, `import`, `export`, `version`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -24,50 +24,52 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// whether to begin a new cluster with what the data directory holds.
 pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     let matches = command().get_matches();
-    let result = match matches.subcommand() {
-        Some(("server", matches)) => config(matches, std::env::vars_os())
-            .map_err(|error| error.to_string())
-            .and_then(|config| serve(config, matches.get_flag(NEW_CLUSTER))),
-        Some(("dev", matches)) => dev::run(&dev_options(matches)).map_err(|error| error.to_string()),
-        Some(("status", matches)) => {
-            let (target, as_json) = (target(matches), matches.get_flag("json"));
-            let result = if matches.get_flag("can-stop") {
-                status::can_stop(&target)
-            } else {
-                status::status(&target, as_json)
-            };
-            result.map_err(|error| error.to_string())
-        }
-        Some(("ring", matches)) => {
-            status::ring(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
-        }
-        Some(("repair", matches)) => repair(matches).map_err(|error| error.to_string()),
-        Some(("topology", matches)) => topology(matches).map_err(|error| error.to_string()),
-        Some(("decommission", matches)) => order(matches, &["LEAVE"]).map_err(|error| error.to_string()),
-        Some(("remove", matches)) => {
-            let node = matches.get_one::<String>("node").map_or("", String::as_str);
-            order(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
-        }
-        Some(("hints", matches)) => {
-            status::hints(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
-        }
-        Some(("hot", matches)) => {
-            status::hot::hot(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
-        }
-        Some(("import", matches)) => {
-            let source = matches.get_one::<String>("source").map_or("", String::as_str);
-            let imported = import::import(&target(matches), source, matches.get_flag("keep"));
-            imported.map_err(|error| error.to_string())
-        }
-        Some(("export", matches)) => {
-            let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
-            import::export(&target(matches), &file).map_err(|error| error.to_string())
-        }
-        _ => {
-            println!("gyre {}", env!("CARGO_PKG_VERSION"));
-            Ok(())
-        }
-    };
+    let result =
+        match matches.subcommand() {
+            Some(("server", matches)) => config(matches, std::env::vars_os())
+                .map_err(|error| error.to_string())
+                .and_then(|config| serve(config, matches.get_flag(NEW_CLUSTER))),
+            Some(("dev", matches)) => dev::run(&dev_options(matches)).map_err(|error| error.to_string()),
+            Some(("status", matches)) => {
+                let (target, as_json) = (target(matches), matches.get_flag("json"));
+                let result = if matches.get_flag("can-stop") {
+                    status::can_stop(&target)
+                } else {
+                    status::status(&target, as_json)
+                };
+                result.map_err(|error| error.to_string())
+            }
+            Some(("ring", matches)) => {
+                status::ring(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
+            }
+            Some(("repair", matches)) => repair(matches).map_err(|error| error.to_string()),
+            Some(("topology", matches)) => topology(matches).map_err(|error| error.to_string()),
+            Some(("decommission", matches)) => order(matches, &["LEAVE"]).map_err(|error| error.to_string()),
+            Some(("remove", matches)) => {
+                let node = matches.get_one::<String>("node").map_or("", String::as_str);
+                order(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
+            }
+            Some(("hints", matches)) => {
+                status::hints(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
+            }
+            Some(("hot", matches)) => status::hot::hot(&target(matches), matches.get_flag("json"))
+                .map_err(|error| error.to_string()),
+            Some(("top", matches)) => status::top::top(&target(matches), matches.get_flag("json"))
+                .map_err(|error| error.to_string()),
+            Some(("import", matches)) => {
+                let source = matches.get_one::<String>("source").map_or("", String::as_str);
+                let imported = import::import(&target(matches), source, matches.get_flag("keep"));
+                imported.map_err(|error| error.to_string())
+            }
+            Some(("export", matches)) => {
+                let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
+                import::export(&target(matches), &file).map_err(|error| error.to_string())
+            }
+            _ => {
+                println!("gyre {}", env!("CARGO_PKG_VERSION"));
+                Ok(())
+            }
+        };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -140,6 +142,7 @@ fn command() -> Command {
         )
         .subcommand(client_command("hints", "Show what a node keeps for nodes that missed it"))
         .subcommand(client_command("hot", "Show the keys that are asked for most, in the whole cluster"))
+        .subcommand(client_command("top", "Show nodes, commands, hot keys and slow commands, live"))
         .subcommand(repair_command())
         .subcommand(import_command())
         .subcommand(export_command())

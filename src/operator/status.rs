@@ -15,6 +15,7 @@ use serde_json::{Map, Value as Json};
 
 pub mod hot;
 pub mod repair;
+pub mod top;
 pub mod topology;
 
 /// How long connecting and each answer may take.

@@ -27,6 +27,7 @@ mod pubsub;
 mod purge;
 mod repair;
 mod security;
+mod seeing;
 mod siblings;
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,0 +1,206 @@
+//! `gyre top`: what a node answers to `GYRE OVERVIEW`, live in a terminal.
+
+use std::io::{self, IsTerminal};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
+
+use indicatif::{HumanBytes, HumanDuration};
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use ratatui::layout::Constraint::{Fill, Length, Max, Min};
+use ratatui::layout::Layout;
+use ratatui::style::{Color, Stylize};
+use ratatui::text::{Line, Text};
+use ratatui::widgets::{Row, Table};
+use ratatui::{DefaultTerminal, Frame};
+use serde::de::DeserializeOwned;
+
+use super::{StatusError, Target, print};
+use crate::client::seeing::overview::{NodeView, Overview};
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+const DRAW_EVERY: Duration = Duration::from_millis(250);
+
+/// Shows the cluster until its user has seen enough. Without a terminal it prints JSON, once.
+pub fn top(target: &Target, as_json: bool) -> Result<(), StatusError> {
+    let mut kept = None;
+    if as_json || !io::stdout().is_terminal() {
+        return print(&ask(target, &mut kept)?, true, ToString::to_string);
+    }
+    let (first, target, (sender, answers)) = (ask(target, &mut kept)?, target.clone(), mpsc::sync_channel(1));
+    // Keys work while a node keeps us waiting.
+    thread::spawn(move || {
+        while sender.send(ask(&target, &mut kept)).is_ok() {
+            thread::sleep(ASK_EVERY);
+        }
+    });
+    let ended = ratatui::try_init().and_then(|mut terminal| follow(&mut terminal, first, &answers));
+    ratatui::restore();
+    Ok(ended?)
+}
+
+/// Asks by the connection that is `kept` as long as it works.
+fn ask<T: DeserializeOwned>(target: &Target, kept: &mut Option<redis::Connection>) -> Result<T, StatusError> {
+    let mut connection = kept.take().map_or_else(|| target.connect(), Ok)?;
+    let text = redis::cmd("GYRE").arg("OVERVIEW").query::<String>(&mut connection);
+    *kept = text.is_ok().then_some(connection);
+    let parsed = text.and_then(|text| Ok(serde_json::from_str(&text).map_err(io::Error::from)?));
+    parsed.map_err(|error| target.error(&error))
+}
+
+fn follow(
+    terminal: &mut DefaultTerminal,
+    mut overview: Overview,
+    answers: &Receiver<Result<Overview, StatusError>>,
+) -> io::Result<()> {
+    loop {
+        match answers.try_recv() {
+            Ok(Ok(next)) => overview = next,
+            Ok(Err(error)) => (overview.state, overview.reason) = ("unknown".into(), error.to_string()),
+            Err(_) => {}
+        }
+        terminal.draw(|frame| draw(frame, &overview))?;
+        if event::poll(DRAW_EVERY)?
+            && let Event::Key(key) = event::read()?
+            && let (KeyCode::Char('q') | KeyCode::Esc, _) | (KeyCode::Char('c'), KeyModifiers::CONTROL) =
+                (key.code, key.modifiers)
+        {
+            return Ok(());
+        }
+    }
+}
+
+fn draw(frame: &mut Frame<'_>, overview: &Overview) {
+    let head = head(overview);
+    let heights = [Length(cells(head.height())), Max(cells(overview.nodes.len() + 1)), Fill(1), Fill(1)];
+    let [top, upper, middle, bottom] = Layout::vertical(heights).spacing(1).areas(frame.area());
+    let [left, right] = Layout::horizontal([Fill(1); 2]).spacing(2).areas(middle);
+    frame.render_widget(head, top);
+
+    let header = [
+        "NODE",
+        "STATE",
+        "CALLS/s",
+        "P99",
+        "CPU",
+        "MEMORY",
+        "HINTS",
+        "DISK FREE",
+        "DATA",
+        "CLIENTS",
+        "REPAIR AGE",
+    ];
+    frame.render_widget(table(&header, overview.nodes.iter().map(node), upper.width), upper);
+
+    let commands = overview.commands.iter().map(|(name, calls)| {
+        let [rate, errors] = [calls.per_second, calls.errors_per_second].map(|rate| format!("{rate:.0}"));
+        vec![name.clone(), rate, micros(calls.p99_us), errors, micros(calls.p50_us)]
+    });
+    frame.render_widget(table(&["COMMAND", "CALLS/s", "P99", "ERRORS/s", "P50"], commands, left.width), left);
+
+    let keys = overview.hot_keys.iter().map(|hot| {
+        vec![
+            hot.key.clone(),
+            hot.reads_per_second.to_string(),
+            hot.writes_per_second.to_string(),
+            hot.db.to_string(),
+        ]
+    });
+    frame.render_widget(table(&["HOT KEY", "READS/s", "WRITES/s", "DB"], keys, right.width), right);
+
+    let slow = overview.slow.iter().map(|slow| {
+        let (took, ago) = (micros(Some(slow.duration_us)), seconds(slow.age_seconds));
+        vec![slow.command.clone(), took, ago, slow.node.clone(), slow.client.clone()]
+    });
+    frame
+        .render_widget(table(&["SLOW COMMAND", "TOOK", "AGO", "NODE", "CLIENT"], slow, bottom.width), bottom);
+}
+
+fn head(Overview { cluster, state, reason, traffic, change, warnings, .. }: &Overview) -> Text<'static> {
+    let colour = if state == "ok" { Color::Green } else { Color::Red };
+    let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, micros(traffic.p99_us));
+    let mut text = Text::from(vec![
+        format!("{cluster} ").bold() + format!("{state}: {reason}").fg(colour),
+        format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   q quits".dim(),
+    ]);
+    text.extend(change.iter().chain(warnings).map(|note| note.clone().yellow()));
+    text
+}
+
+fn node(NodeView { address, state, filled_percent, traffic, load, .. }: &NodeView) -> Vec<String> {
+    let filled = filled_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
+    let mut row = vec![address.clone(), format!("{state}{filled}")];
+    if let Some(load) = load {
+        row.extend([
+            format!("{:.0}", traffic.per_second),
+            micros(traffic.p99_us),
+            format!("{:.0}%", load.cpu_percent),
+            HumanBytes(load.memory_bytes).to_string(),
+            load.hints.to_string(),
+            HumanBytes(load.disk_free_bytes).to_string(),
+            HumanBytes(load.data_bytes).to_string(),
+            load.clients.to_string(),
+            load.repair_age_seconds.map_or("-".into(), seconds),
+        ]);
+    }
+    row
+}
+
+/// Names to the left, figures to the right. Names may be cut; figures never are: columns beyond `width` are left out.
+fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -> Table<'static> {
+    let header: Vec<String> = header.iter().map(ToString::to_string).collect();
+    let rows: Vec<_> = rows.collect();
+    let widest = |column: usize| {
+        let texts = rows.iter().chain([&header]).filter_map(|row| row.get(column));
+        cells(texts.map(|text| text.chars().count()).max().unwrap_or(0))
+    };
+    let names = widest(0).min(width.div_ceil(2));
+    let figures = (1..header.len()).map(widest).scan(width - names, |left, wanted| {
+        *left = left.checked_sub(wanted.saturating_add(2))?;
+        Some(Length(wanted))
+    });
+    let widths: Vec<_> = [Min(names)].into_iter().chain(figures).collect();
+    let row = |texts: Vec<String>| {
+        let lines = texts.into_iter().take(widths.len()).map(Line::from).enumerate();
+        Row::new(lines.map(|(column, line)| if column == 0 { line } else { line.right_aligned() }))
+    };
+    Table::new(rows.into_iter().map(row), &widths).header(row(header).reversed()).column_spacing(2)
+}
+
+fn cells(count: usize) -> u16 {
+    u16::try_from(count).unwrap_or(u16::MAX)
+}
+
+fn micros(micros: Option<u64>) -> String {
+    micros.map_or("-".into(), |micros| format!("{:.1?}", Duration::from_micros(micros)))
+}
+
+fn seconds(seconds: u64) -> String {
+    format!("{:#}", HumanDuration(Duration::from_secs(seconds)))
+}
+
+#[cfg(test)]
+mod tests {
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+
+    use super::*;
+    use crate::client::seeing::report::Load;
+
+    #[test]
+    fn a_narrow_terminal_loses_columns_and_no_digits() {
+        let load = Some(Load { hints: 123_456_789, clients: 987_654_321, ..Load::default() });
+        let nodes = vec![NodeView { address: "10.0.0.1:6379".into(), load, ..NodeView::default() }];
+        let overview = Overview { nodes, ..Overview::default() };
+        let screen = |width, height| {
+            let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+            terminal.draw(|frame| draw(frame, &overview)).unwrap();
+            terminal.backend().to_string()
+        };
+        assert!(screen(120, 24).contains("987654321"));
+        let narrow = screen(80, 24);
+        assert!(narrow.contains("10.0.0.1:6379") && narrow.contains("123456789"), "{narrow}");
+        assert!(!narrow.contains("98") && !narrow.contains("21"), "{narrow}");
+        assert!(!screen(1, 1).contains("NODE"));
+    }
+}
