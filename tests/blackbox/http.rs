@@ -204,6 +204,21 @@ fn a_password_guards_keys_and_too_few_nodes_are_told() {
 }
 
 #[test]
+fn the_page_shows_the_cluster_only_to_those_who_may_see_it() {
+    let (nodes, http, _dir) = start(1, &["--requirepass", "secret"]);
+    let page = get(http[0], "/");
+    assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
+    let mut admin = nodes[0].client();
+    assert_eq!(admin.run("AUTH secret"), Reply::ok());
+    assert_eq!(admin.run("ACL SETUSER a on >b ~* +@all -@admin"), Reply::ok());
+    let status = |headers: &[&str]| send(http[0], "GET", "/overview", headers, b"").status;
+    let user = "Authorization: Basic YTpi";
+    assert_eq!((status(&[]), status(&[user])), (401, 403));
+    assert_eq!(admin.run("ACL SETUSER a resetkeys -@all +gyre|overview"), Reply::ok());
+    assert_eq!((status(&[user]), status(&[user, "Sec-Fetch-Site: cross-site"])), (200, 403));
+}
+
+#[test]
 fn a_node_that_has_left_is_no_peer_that_is_down() {
     let (nodes, http, _dir) = start(2, &["--replication-factor", "1"]);
     let is_peer = || get(http[0], "/metrics").text().contains("gyre_peer_up{");

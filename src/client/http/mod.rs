@@ -1,9 +1,10 @@
-//! The HTTP front: `/kv` for keys, `/metrics` for Prometheus, `/healthz` for whoever routes or restarts.
+//! The HTTP front: a [`page`] for people, `/kv` for keys, `/metrics` for Prometheus, `/healthz` for whoever routes or restarts.
 //!
 //! A worker serves its HTTP connections beside those of Redis clients, and by the same coordinator. What is asked for becomes a
 //! [`question`], [`keys`] does it, and what goes wrong is told as a [`problem`].
 
 mod keys;
+mod page;
 mod problem;
 mod question;
 
@@ -121,6 +122,9 @@ impl Front {
 
     async fn route(&self, request: Request<Incoming>) -> Result<Answer, Problem> {
         let path = request.uri().path();
+        if let Some(file) = page::file(path) {
+            return allow(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD").map(|()| file);
+        }
         match path.strip_prefix("/kv") {
             Some("") => {
                 allow(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
@@ -139,17 +143,21 @@ impl Front {
                 keys::one(self, request).await
             }
             _ => {
-                let known = ["/healthz", "/metrics", "/openapi.json"];
+                let known = ["/healthz", "/metrics", "/openapi.json", "/overview"];
                 if !known.contains(&path) {
                     return Err(Problem::new(
                         StatusCode::NOT_FOUND,
-                        "try /kv/{key}, /healthz, /metrics or /openapi.json",
+                        "try /, /kv/{key}, /healthz, /metrics or /openapi.json",
                     ));
                 }
                 allow(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
                 Ok(match path {
                     "/healthz" => healthz(&health::of(self.worker.node())),
                     "/openapi.json" => text("application/json", OPENAPI),
+                    "/overview" => {
+                        self.admit(&request, "gyre|overview", b"")?;
+                        page::overview(self).await
+                    }
                     _ => self.metrics().await,
                 })
             }
@@ -199,7 +207,7 @@ impl Front {
             return Err(Problem::unavailable(UNKNOWN_USERS));
         }
         let words: Arguments = [command.as_bytes(), argument].into_iter().collect();
-        let Some(command) = table::lookup(command.as_bytes()) else { return Ok(()) };
+        let Some(command) = table::by_full_name(command.as_bytes()) else { return Ok(()) };
         let Err(denied) = user.check(command, words.args()) else { return Ok(()) };
         let client = format!("addr={}", self.from).into_bytes();
         let refusal = Refusal::new("toplevel", user, (command, words.args(), denied), client);
