@@ -226,3 +226,20 @@ fn a_node_that_has_left_is_no_peer_that_is_down() {
     assert_eq!(nodes[1].client().run("GYRE TOPOLOGY LEAVE"), Reply::ok());
     eventually("it is gone", || if is_peer() { Err(()) } else { Ok(()) });
 }
+
+#[test]
+fn dashboard_and_alerts_name_only_metrics_that_there_are() {
+    let (nodes, http, _dir) = start(2, &[]);
+    nodes[0].client().run("PING");
+    let files = concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
+    let words = files.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let named: Vec<_> =
+        words.filter(|word| word.starts_with("gyre_") || word.starts_with("process_")).collect();
+    assert!(named.len() > 20);
+    eventually("all are exported", || {
+        let metrics = get(http[0], "/metrics");
+        let exported: Vec<_> =
+            metrics.text().lines().filter_map(|line| line.split([' ', '{']).next()).collect();
+        named.iter().find(|name| !exported.contains(name)).map_or(Ok(()), Err)
+    });
+}
