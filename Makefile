@@ -26,7 +26,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat redis-suite jobs jobs-long commands bench clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing redis-suite jobs jobs-long commands bench clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -47,7 +47,7 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test seeing ## what takes too long for every change: all deliberate bugs, purging at length, long storms
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
 	$(BLACKBOX) --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
@@ -94,6 +94,10 @@ compat: build ## the same replies as redis-server; existing Redis clients agains
 	python3 compat/copies.py --binary $(GYRE)
 	python3 compat/secure.py --binary $(GYRE)
 	python3 compat/web.py --binary $(GYRE)
+
+seeing: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus
+	scripts/install-deps.sh chromium:chromium promtool:prometheus
+	python3 compat/seeing.py --binary $(GYRE)
 
 redis-suite: build ## all of Redis's own tests that Gyre is asked, against a three-node cluster (see docs/redis-suite.md)
 	python3 compat/suite.py --binary $(GYRE)

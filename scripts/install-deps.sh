@@ -12,7 +12,7 @@ if [ "$(printf '%s\n' "$wanted" "${found:-0}" | sort -V | head -1)" != "$wanted"
   exit 1
 fi
 
-# command or file that must exist -> package that brings it
+# command or file that must exist -> package that brings it; arguments are more of these
 needs=(
   "clang:clang"
   "cmake:cmake"
@@ -23,6 +23,7 @@ needs=(
   "redis-cli:redis-tools"
   "redis-server:redis-server"
   "tclsh:tcl"
+  "$@"
 )
 missing=()
 for need in "${needs[@]}"; do

@@ -1,0 +1,178 @@
+#!/usr/bin/env python3
+"""Looks at a cluster under load as an operator does: the page in Chromium, `gyre top`, and contrib/ with Prometheus."""
+
+import argparse
+import contextlib
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from urllib.parse import urlencode
+from urllib.request import urlopen
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+
+from harness import packages  # noqa: E402
+from harness.resp import Resp, RespError, wait_until  # noqa: E402
+from harness.servers import GyreCluster, Process, free_ports  # noqa: E402
+from harness.terminal import Terminal  # noqa: E402
+
+PYTHON = packages.python("browser")
+if sys.executable != PYTHON:
+    os.execv(PYTHON, [PYTHON, *sys.argv])
+
+from playwright.sync_api import expect, sync_playwright  # noqa: E402
+
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+CONTRIB = os.path.join(ROOT, "contrib")
+WAIT_SECONDS = 90
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+class Watched(GyreCluster):
+    """Nodes with HTTP ports of their own. One that joins takes its time."""
+
+    def __init__(self, binary):
+        super().__init__(binary)
+        self.http = {}
+
+    def start(self, index):
+        [port] = free_ports(1)
+        self.http[index] = f"127.0.0.1:{port}"
+        self.extra = ["--http-port", str(port), "--fill-rate", "100"]
+        super().start(index)
+
+    def call(self, index, *words):
+        """What node `index` answers."""
+        with Resp(self.addresses[index], WAIT_SECONDS) as node:
+            return node.call(*words)
+
+
+def main():
+    """Runs all checks; the first that fails raises."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
+    parser.add_argument("--screenshots", metavar="DIRECTORY", help="where to put those of docs/watching.md")
+    options = parser.parse_args()
+    expect.set_options(timeout=WAIT_SECONDS * 1000)
+    with Watched(options.binary) as cluster, sync_playwright() as playwright:
+        for batch in range(10):
+            cluster.call(1, "MSET", *(f"item:{batch}:{word}" for word in range(1000)))
+        for address in cluster.addresses:
+            threading.Thread(target=shop, args=(address,), daemon=True).start()
+        check_contrib(cluster)
+        check_top(cluster)
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        check_page(cluster, browser, options.screenshots)
+        check_login(cluster, browser)
+    print("contrib/, gyre top and the page: ok")
+
+
+def shop(address):
+    """A client, until its node is gone."""
+    with contextlib.suppress(OSError), Resp(address, WAIT_SECONDS) as node:
+        while True:
+            user = int(random.paretovariate(1))
+            with contextlib.suppress(RespError):
+                node.call("GET", f"session:{user}")
+                node.call(*random.choice([("INCR", "visits"), ("HSET", f"cart:{user}", "tea", 1), ("SET", MARKUP, 1)]))
+
+
+def check_contrib(cluster):
+    """promtool has nothing to say, and a real Prometheus has something to show in every panel."""
+    subprocess.run(["promtool", "check", "rules", "alerts.yml"], cwd=CONTRIB, check=True)
+    subprocess.run(["promtool", "test", "rules", "alerts.test.yml"], cwd=CONTRIB, check=True)
+    with urlopen(f"http://{cluster.http[1]}/metrics", timeout=WAIT_SECONDS) as metrics:
+        subprocess.run(["promtool", "check", "metrics"], input=metrics.read(), check=True)
+    with open(os.path.join(CONTRIB, "grafana.json")) as file:
+        panels = json.load(file)["panels"]
+    home, address = os.path.join(cluster.directory, "prometheus"), f"127.0.0.1:{free_ports(1)[0]}"
+    job = {"job_name": "gyre", "scrape_interval": "2s", "static_configs": [{"targets": list(cluster.http.values())}]}
+    with open(f"{home}.yml", "w") as file:
+        json.dump({"scrape_configs": [job]}, file)
+
+    def has_data(target):
+        query = target["expr"].replace("$job", "gyre").replace("$instance", ".*").replace("$__rate_interval", "1m")
+        url = f"http://{address}/api/v1/query?{urlencode({'query': query})}"
+        with contextlib.suppress(OSError), urlopen(url, timeout=WAIT_SECONDS) as answer:
+            return json.load(answer)["data"]["result"]
+
+    flags = [f"--config.file={home}.yml", f"--storage.tsdb.path={home}", f"--web.listen-address={address}"]
+    prometheus = Process(["prometheus", *flags], f"{home}.log")
+    try:
+        for panel in panels:
+            wait_until(f"{panel['title']} has data", lambda p=panel: all(map(has_data, p["targets"])), WAIT_SECONDS)
+    finally:
+        prometheus.end()
+
+
+def check_top(cluster):
+    """It shows all nodes and a hot key, and ends when it is told to."""
+    with Terminal([cluster.binary, "top", "--port", str(cluster.ports[0])]) as terminal:
+        for text in [*sorted(cluster.addresses), "session:1"]:
+            terminal.until(text)
+        terminal.type("q")
+        assert terminal.wait() == 0
+
+
+def check_page(cluster, browser, screenshots):
+    """It follows what happens, takes no key for markup, asks nobody else, and fits a phone."""
+    page, home = browser.new_page(viewport={"width": 1140, "height": 900}), f"http://{cluster.http[0]}/"
+    asked, errors = [], []
+    page.on("request", lambda request: asked.append(request.url))
+    page.on("console", lambda message: message.type == "error" and errors.append(message.text))
+    page.on("pageerror", lambda error: errors.append(error.message))
+    page.goto(home)
+    expect(page.locator("#answering")).to_have_text("3 of 3 up")
+    expect(page.locator("#commands")).to_contain_text("hset")
+    expect(page.locator("#hot")).to_contain_text(MARKUP)
+
+    cluster.call(0, "ACL", "SETUSER", "watcher", "on", ">sees", "+gyre|overview")
+    cluster.add()
+    expect(page.locator("#nodes")).to_contain_text(re.compile(r"joining \d\d"))
+    expect(page.locator("#notes")).to_contain_text("fill")
+    if screenshots:
+        page.screenshot(path=os.path.join(screenshots, "page.png"), full_page=True)
+
+    for index in range(len(cluster.ports)):
+        cluster.call(index, "CONFIG", "SET", "slowlog-log-slower-than", -1)
+    cluster.call(3, "CONFIG", "SET", "slowlog-log-slower-than", 0)
+    cluster.call(0, "GYRE", "ALL", "SLOWLOG", "RESET")
+    cluster.call(3, "STRLEN", MARKUP + "x" * 500)
+    expect(page.locator("#slow")).to_contain_text(f"STRLEN {MARKUP}")
+    expect(page.locator("img")).to_have_count(0)
+
+    page.set_viewport_size({"width": 375, "height": 800})
+    page.emulate_media(color_scheme="dark")
+    cluster.kill(2)
+    expect(page.locator("#nodes tr", has_text=cluster.addresses[2])).to_contain_text("down")
+    if screenshots:
+        page.screenshot(path=os.path.join(screenshots, "phone.png"))
+    too_wide = "all => all.filter(one => one.scrollWidth > one.clientWidth).map(one => one.innerText)"
+    assert (found := page.locator("html, section").evaluate_all(too_wide)) == [], found
+    assert not errors and all(url.startswith(home) for url in asked), (errors, asked)
+
+    cluster.kill(0)
+    expect(page.locator("#reason")).to_contain_text("does not answer")
+    page.close()
+
+
+def check_login(cluster, browser):
+    """The browser understands that it is to log in, and shows nothing to whoever cannot."""
+    cluster.call(1, "CONFIG", "SET", "requirepass", "secret")
+    for password, text in [("guesses", "needs a user"), ("sees", cluster.addresses[1])]:
+        page = browser.new_page(http_credentials={"username": "watcher", "password": password})
+        page.goto(f"http://{cluster.http[1]}/")
+        expect(page.locator("body")).to_contain_text(text)
+        expect(page.locator("main")).to_be_visible(visible=password == "sees")
+        page.close()
+
+
+if __name__ == "__main__":
+    main()
