@@ -10,10 +10,11 @@ use gyre_protocol::{Limits, Parsed, Parser, integer};
 use gyre_storage::{Hlc, KeyRef, Kind};
 
 use crate::client::acl::users;
-use crate::client::commands::Context;
+use crate::client::commands::{Arguments, Context};
+use crate::client::connections::Connections;
 use crate::client::jobs::put_request;
 use crate::client::scripts;
-use crate::client::shared::Shared;
+use crate::client::seeing;
 use crate::worker::Worker;
 use crate::worker::waits::Wanted;
 
@@ -70,7 +71,7 @@ impl Drop for Guest<'_> {
 }
 
 /// Tells `node` a request of `words` and `numbers`. `None`: it does not answer.
-async fn tell(
+pub async fn tell(
     worker: &Rc<Worker>,
     node: NodeId,
     words: &[&[u8]],
@@ -118,6 +119,7 @@ pub(super) enum Errand {
     CallOff { guest: u64, db: u8, key: Vec<u8> },
     Kill,
     RenewUsers,
+    See(Arguments),
 }
 
 impl Errand {
@@ -137,13 +139,14 @@ impl Errand {
             CALL_OFF => Some(Errand::CallOff { guest: number(2)?, db: byte(3)?, key: args.arg(1).to_vec() }),
             KILL => Some(Errand::Kill),
             RENEW_USERS => Some(Errand::RenewUsers),
+            seeing::SEE => Some(Errand::See(args.to_owned())),
             _ => None,
         }
     }
 
     /// Does it. Answers what [`tell`] gives.
-    pub(super) async fn run(self, worker: &Rc<Worker>, shared: &Shared) -> Vec<u8> {
-        let waits = &worker.node().waits;
+    pub(super) async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
+        let (waits, shared) = (&worker.node().waits, &connections.shared);
         match self {
             Errand::Wait { guest, db, key, wanted, since } => {
                 waits.wait_for_guest(guest, wait_here(worker, db, &key, wanted, since)).await;
@@ -154,6 +157,7 @@ impl Errand {
             Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
             Errand::Kill => {}
             Errand::RenewUsers => _ = users::renew(worker, shared).await,
+            Errand::See(words) => return Box::pin(seeing::answer(worker, connections, words.args())).await,
         }
         Vec::new()
     }

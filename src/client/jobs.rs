@@ -374,7 +374,7 @@ impl Connections {
         tokio::task::spawn_local(async move {
             let mut out = Vec::new();
             if let Some(errand) = errand {
-                out = errand.run(&worker, &self.shared).await;
+                out = errand.run(&worker, &self).await;
             }
             if let Some(job) = job {
                 // He may have been deleted meanwhile.

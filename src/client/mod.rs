@@ -35,6 +35,7 @@ mod patience;
 mod places;
 pub mod registry;
 pub mod scripts;
+pub mod seeing;
 pub mod settings;
 pub mod shared;
 pub mod slowlog;

@@ -141,7 +141,7 @@ impl World {
             match program.single(&value, &mut commands) {
                 Some(modify) => core.modify(shell, now, tag, key, &modify, levels),
                 None if matches!(program, Program::Peek { .. }) => {
-                    core.read(shell, now, tag, key, Wanted::Record, levels.reading())
+                    core.read(shell, now, tag, key, Wanted::Record, levels.reading());
                 }
                 None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.writing())),
             }
