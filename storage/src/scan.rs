@@ -7,7 +7,7 @@ use crate::engine::{Advance, Engine};
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::horizon::Horizons;
-use crate::key::{KeyRef, Slot};
+use crate::key::{Extent, KeyRef, Slot};
 use crate::read::large::Large;
 use crate::read::{Found, Strings};
 use crate::record::Record;
@@ -29,7 +29,7 @@ pub struct ScanPage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveKey {
     pub name: Vec<u8>,
-    /// The [digest](Record::digest) of its record; of a large collection, without the elements.
+    /// The [digest](Record::digest) of its record, [without elements](Extent::HEAD).
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
     /// What collection it is; `None` for a string.
@@ -149,7 +149,7 @@ pub(crate) fn live_keys(
             let life = record.life(horizon);
             if life.is_left_at(now) {
                 bytes += name.len() + size_of::<LiveKey>();
-                let (name, digest) = (name.to_vec(), record.under_horizon(horizon).digest());
+                let (name, digest) = (name.to_vec(), record.under_horizon(horizon).excerpt(Extent::HEAD).digest());
                 let expiry = life.end().map(UnixMillis);
                 page.keys.push(LiveKey { name, digest, expiry, kind: record.kind(now) });
             }

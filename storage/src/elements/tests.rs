@@ -148,7 +148,7 @@ proptest! {
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
             let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest, state.is_live)));
-            (states, Vec::from_iter(live.iter().map(|key| (key.kind, key.expiry))))
+            (states, Vec::from_iter(live.iter().map(|key| (key.digest, key.kind, key.expiry))))
         });
         assert_eq!(large, small);
     }
