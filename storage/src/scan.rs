@@ -149,7 +149,8 @@ pub(crate) fn live_keys(
             let life = record.life(horizon);
             if life.is_left_at(now) {
                 bytes += name.len() + size_of::<LiveKey>();
-                let (name, digest) = (name.to_vec(), record.under_horizon(horizon).excerpt(Extent::HEAD).digest());
+                let record = record.under_horizon(horizon).excerpt(Extent::HEAD);
+                let (name, digest) = (name.to_vec(), record.digest());
                 let expiry = life.end().map(UnixMillis);
                 page.keys.push(LiveKey { name, digest, expiry, kind: record.kind(now) });
             }
