@@ -409,8 +409,8 @@ impl Elements {
         self.others |= kinds;
     }
 
-    /// The kinds of which there are more.
-    pub(crate) fn others(&self) -> u8 {
+    /// The kinds of which there are more, a bit for each.
+    pub fn others(&self) -> u8 {
         self.others
     }
 

@@ -205,3 +205,28 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
     assert_eq!(other.run("DEL board"), Reply::Integer(1));
     assert_eq!(client.run("ZCARD board"), Reply::Integer(0));
 }
+
+/// Found by channels_redis: a change was tried for ever, as parts that differ only in whether there is more cannot be made equal.
+#[test]
+fn a_node_that_has_missed_how_a_large_set_was_emptied_neither_shows_it_nor_holds_up_changes() {
+    // Neither hints nor repair.
+    let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
+    let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
+    // Of so many keys it leads some.
+    let (keys, mut client) = (0..24, cluster.client(0));
+    client.run("CONSISTENCY ALL");
+    keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));
+    cluster.nodes[2].kill();
+    cluster.wait_noticed(&[2]);
+    client.run("CONSISTENCY QUORUM");
+    keys.clone().for_each(|key| assert_eq!(client.run(&format!("SREM {key}{members}")).integer(), 2_000));
+    cluster.nodes[2].restart();
+    cluster.wait_formed();
+    let mut back = cluster.client(2);
+    for key in keys {
+        if key % 2 == 0 {
+            assert_eq!(back.run(&format!("EXISTS {key}")), Reply::Integer(0), "{key}");
+        }
+        assert_eq!(back.run(&format!("SADD {key} new")), Reply::Integer(1), "{key}");
+    }
+}

@@ -209,11 +209,12 @@ impl ModifyOp {
         self.advance(cx)
     }
 
-    /// A replica has the key in a large collection that is not in memory: what is looked at is enough.
+    /// A replica has the key in a large collection that is not in memory: what is looked at is enough, unless replicas differ beyond that.
     fn narrow(&self, cx: &Context<'_>) -> Action {
         match cx.key.extent {
             Extent::Ready => Action::Narrow(self.group.places(&self.modify)),
-            _ => Action::fail(Failure::Large),
+            Extent::Places(_) => Action::Narrow(None),
+            Extent::Whole => Action::fail(Failure::Large),
         }
     }
 

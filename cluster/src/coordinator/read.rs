@@ -358,6 +358,9 @@ impl ReadRound {
             if !self.has_enough(cx, |answer| answer.record().is_some())? {
                 return Some(Err(self.timeout()));
             }
+            if self.differ_beyond_part() {
+                return Some(Err(Failure::Large));
+            }
             self.begin_repair(cx);
         }
         self.advance_repair(cx)

@@ -279,7 +279,10 @@ impl Context {
         let Some(places) = places() else { return read };
         let mut bytes = Vec::new();
         places.into_iter().for_each(|place| place.put(&mut bytes));
-        self.read_at(key.to(Extent::Places(&bytes)), wanted, level).await
+        match self.read_at(key.to(Extent::Places(&bytes)), wanted, level).await {
+            Err(CommandError::Cluster(Failure::Large)) => self.read_at(key, wanted, level).await,
+            read => read,
+        }
     }
 
     async fn read_at(&self, key: KeyRef<'_>, wanted: Wanted, level: Level) -> Result<Record, CommandError> {

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use gyre_storage::Elements;
+
 use super::{ReadRound, ReplicaAnswer};
 use crate::coordinator::context::Context;
 use crate::coordinator::timers::COMPARED_EVERY;
@@ -55,6 +57,17 @@ impl ReadRound {
         }
         cx.env.timers.compared.push_back((cx.now.mono, cx.op));
         true
+    }
+
+    /// Whether a part of the key was read, and some have further elements where others have none. Only all of it tells who is right, and no
+    /// repair of the part brings them together.
+    pub(super) fn differ_beyond_part(&self) -> bool {
+        let mut others = self.answers.iter().enumerate().filter_map(|(index, answer)| {
+            let is_guest = || self.replicas.is_stand_in(index) || self.replicas.is_beyond(index);
+            let record = answer.record().filter(|record| !(record.is_absent() && is_guest()))?;
+            Some(record.elements().map_or(0, Elements::others))
+        });
+        others.next().is_some_and(|first| others.any(|other| other != first))
     }
 
     /// A number for what the replicas have answered.
