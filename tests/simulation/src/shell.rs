@@ -220,8 +220,10 @@ impl Shell for SimShell<'_> {
 
     fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
         self.open_batch();
+        let is_kept = self.store.hint(&mut self.pending.batch, target.0, key, missed);
+        // The keys of transactions are none of the plan's.
         let Some(promise) = promise(target, key, missed) else { return };
-        if self.store.hint(&mut self.pending.batch, target.0, key, missed) {
+        if is_kept {
             self.pending.hints.push(promise);
         } else {
             self.env.owed.excuse(promise.key, missed);

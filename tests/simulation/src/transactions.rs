@@ -13,7 +13,7 @@ use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::transaction::{Around, Draft};
-use gyre_storage::{KeyRef, Version};
+use gyre_storage::{KeyRef, Record, Version};
 
 pub(crate) use books::Books;
 use books::End;
@@ -88,6 +88,13 @@ fn id_of(tag: Tag) -> u64 {
 fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
     let now = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
     program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
+}
+
+/// The transfers in the ledger that `program` has read as `record`.
+fn peek(program: Program, record: Record, now: Micros) -> Vec<u64> {
+    let mut draft = Draft::default();
+    draft.read(KeyRef::new(0, &program::name(program.keys()[0])), record);
+    look(program, &mut draft, now).ledger
 }
 
 impl World {
@@ -266,8 +273,9 @@ impl World {
                 End::Refused
             }
             Outcome::Record(record) => {
-                attempt.draft.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
-                attempt.seen = look(attempt.program, &mut attempt.draft, self.env.queue.now());
+                let shown = peek(attempt.program, record, self.env.queue.now());
+                let verdict = self.judge_shown(&shown);
+                self.violated(verdict);
                 End::Done(None)
             }
             Outcome::Committed => End::Done(None),
@@ -286,6 +294,25 @@ impl World {
         self.end_transaction(id, end);
     }
 
+    fn has_fault(&self) -> bool {
+        self.strikes + self.env.silences + self.env.suspicions > 0
+    }
+
+    /// A plain read shows these transfers. It does not wait for ever for one whose node has failed.
+    fn judge_shown(&self, shown: &[u64]) -> Result<(), String> {
+        if self.has_fault() || !self.plan.transactions.is_some_and(|terms| terms.is_isolated) {
+            return Ok(());
+        }
+        let held = |account| {
+            let program = Program::Peek { account };
+            let name = program::name(program.keys()[0]);
+            let key = KeyRef::new(0, &name);
+            let owners = self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.names[id]]);
+            owners.map(|node| peek(program, node.holds(key), self.env.queue.now())).collect()
+        };
+        self.transactions.books.judge_shown(shown, &Vec::from_iter((0..program::ACCOUNTS).map(held)))
+    }
+
     fn end_transaction(&mut self, id: u64, end: End) {
         let Some(attempt) = self.transactions.open.remove(&id) else { return };
         let now = self.env.queue.now();
@@ -295,7 +322,7 @@ impl World {
             End::InDoubt => 2,
         };
         self.report.transactions[place] += 1;
-        self.transactions.books.has_fault |= self.strikes + self.env.silences + self.env.suspicions > 0;
+        self.transactions.books.has_fault |= self.has_fault();
         let is_isolated = self.plan.transactions.is_some_and(|terms| terms.is_isolated);
         let since = attempt.committed_at.unwrap_or(now);
         let Attempt { client, program, seen, .. } = attempt;

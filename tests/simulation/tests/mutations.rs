@@ -41,7 +41,7 @@ const BOUNDS: [(Mutation, u64); 35] = [
     (Mutation::AcceptanceAssumed, 60),
     (Mutation::UnitApartIgnored, 20),
     (Mutation::ExecutorFirst, 5),
-    (Mutation::AnswersDoNotWait, 60),
+    (Mutation::AnswersDoNotWait, 30),
 ];
 
 /// What takes long is caught every night: a rare bug, and those of purging, but for one.
@@ -82,7 +82,9 @@ fn catch(is_chosen: impl Fn(Mutation) -> bool) {
         let is_changing = mutation.is_of_the_ring();
         let is_tracking = mutation.is_of_copies();
         let is_transacting = mutation.is_of_transactions();
-        let mutation_only = Options { mutation: Some(mutation), ..Options::default() };
+        // Keys with the same replicas are stored together.
+        let nodes = (mutation == Mutation::AnswersDoNotWait).then_some(8);
+        let mutation_only = Options { mutation: Some(mutation), nodes, ..Options::default() };
         let options = Options { is_purging, is_changing, is_tracking, is_transacting, ..mutation_only };
         let Err(Failure { seed, what }) = run_seeds(0..bound, options, THREADS, |_, _| ()) else {
             panic!("{} was not caught within {bound} seeds", mutation.name());

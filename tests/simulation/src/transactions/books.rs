@@ -3,7 +3,7 @@
 //! - **Whole**: a transfer stands in the ledgers of both its accounts, or in neither, and each balance is what its ledger makes it, with what
 //!   was deposited. Each job is on one list, and moved once from each.
 //! - **True**: what was acknowledged is seen by whatever begins later. What was refused is never seen.
-//! - **Never in part**: once a plain read has shown a transfer in one ledger, later ones show it in the other.
+//! - **Never in part**: once a plain read has shown a transfer in one ledger, a majority holds it in the other.
 //! - **In order**: nothing that was acknowledged lies between what a transaction has read of a mark and what it has written. (Strings alone:
 //!   of sums and sets nothing is lost by being overlooked.)
 
@@ -49,8 +49,6 @@ impl Entry {
 pub(crate) struct Books {
     entries: BTreeMap<u64, Entry>,
     jobs: usize,
-    /// When a plain read first showed a transfer.
-    shown: BTreeMap<u64, Micros>,
     /// Jobs, and the lists that they were taken from.
     moved: BTreeSet<(u64, usize)>,
     /// Some node may not have counted on another: then two lead one key, and INCR is not serial with what sets it.
@@ -102,25 +100,20 @@ impl Books {
         if let (Program::Move { from }, Some(job)) = (program, seen.moved) {
             ensure!(self.moved.insert((job, from)), "job {job} was taken twice from list {from}");
         }
-        if let Program::Peek { account } = program {
-            return self.judge_peek(account, &seen.ledger, (since, now));
-        }
         self.judge(seen, (since, now))
     }
 
-    fn judge_peek(&mut self, account: usize, ledger: &[u64], (since, now): (Micros, Micros)) -> Verdict {
-        // Reads do not wait for ever for a transaction whose node has failed.
-        for (id, _) in self.shown.iter().filter(|(_, at)| **at < since && !self.has_fault) {
-            let entry = self.entries[id];
-            let is_its =
-                matches!(entry.program, Program::Transfer { from, to, .. } if [from, to].contains(&account));
-            ensure!(
-                !is_its || ledger.contains(id),
-                "transfer {id} was shown, and then not in ledger {account}: {entry:?}"
-            );
-        }
+    /// Judges a `ledger` that a plain read shows. `held`: of each account, its ledger on each replica at that moment.
+    pub(super) fn judge_shown(&self, ledger: &[u64], held: &[Vec<Vec<u64>>]) -> Verdict {
         for id in ledger {
-            self.shown.entry(*id).or_insert(now);
+            let Program::Transfer { from, to, .. } = self.entries[id].program else { continue };
+            for replicas in [&held[from], &held[to]] {
+                let holders = replicas.iter().filter(|ledger| ledger.contains(id)).count();
+                ensure!(
+                    2 * holders > replicas.len(),
+                    "transfer {id} is shown, and the next read of its other ledger may miss it"
+                );
+            }
         }
         Ok(())
     }
