@@ -22,12 +22,12 @@ BUGS = {
         ("a late element ignores the register", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
         ("the filter drops a newest head row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
         ("a deletion takes newer elements along", "storage/src/elements.rs", "if self.newest <= base {", "if true {"),
+        ("an old score stays in the order", "storage/src/elements.rs", "by_score.remove(&Scored(former));", ""),
         ("a summary counts what is void", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
         ("a tombstone is purged without older rows", "storage/src/store/purge.rs", "is_older || doomed", "doomed"),
         ("the floor of a stream is too high", "storage/src/elements/clearing.rs", "|place| place.at <= reach).collect", "|_| false).collect"),
     ],
-    ("collections", "sorted draft::tests::what stream::tests::each"): [
-        ("an old score stays in the order", "storage/src/elements.rs", "by_score.remove(&Scored(former));", ""),
+    ("collections", "draft::tests::what stream::tests::each"): [
         ("a floor covers another actor's elements", "collections/src/draft.rs", " && place.halves().1 == self.around.actor", ""),
         ("one delivery mark for all ranks", "collections/src/stream/state.rs", "{ self.last.min(seen) }", "{ self.last }"),
     ],

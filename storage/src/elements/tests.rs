@@ -228,3 +228,19 @@ fn who_must_not_wait_does_not_put_a_large_collection_together() {
         assert_eq!(store.read(key()).unwrap().elements().unwrap().len(Kind::Set) as u64, members);
     }
 }
+
+#[test]
+fn an_order_that_is_kept_loses_old_scores_and_removed_members() {
+    let mut elements = Elements::default();
+    let mut set = |name: &[u8], score: Option<f64>| -> Vec<f64> {
+        let place = Place::named(Kind::SortedSet, name);
+        let member =
+            score.map(|score| Element::new(place, version(1), name, &score_key(score).to_be_bytes()));
+        elements.force(place, version(1), member.as_ref());
+        elements.by_score(0).map(Element::score).collect()
+    };
+    assert_eq!(set(b"a", Some(1.0)), [1.0]);
+    assert_eq!(set(b"b", Some(2.0)), [1.0, 2.0]);
+    assert_eq!(set(b"a", Some(3.0)), [2.0, 3.0]);
+    assert_eq!(set(b"b", None), [3.0]);
+}
