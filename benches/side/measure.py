@@ -3,7 +3,6 @@
 import csv
 import glob
 import math
-import os
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,21 +11,14 @@ from . import ycsb
 
 CLIENTS = 50
 RUN_TIMEOUT_SECONDS = 600
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 IDLE_SECONDS_MAX = 20.0
-IDLE_LOOK_SECONDS = 0.1
+IDLE_LOOK_SECONDS = 0.03
 IDLE_SHARE = 0.15
 
 
 def cpu_seconds(pids):
-    """User and system time of `pids` so far, all threads."""
-    ticks = 0
-    for pid in pids:
-        with open(f"/proc/{pid}/stat", encoding="ascii", errors="replace") as stat:
-            # After the name, which may hold anything: state is field 3, utime 14, stime 15.
-            fields = stat.read().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / TICKS_PER_SECOND
+    """User and system time of `pids` so far, all threads. The clock is what clock_getcpuclockid(3) gives on Linux."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def context_switches(pids):
@@ -36,7 +28,7 @@ def context_switches(pids):
         for path in glob.glob(f"/proc/{pid}/task/*/status"):
             try:
                 total += sum(int(value) for name, value in status(path) if name.endswith("ctxt_switches"))
-            except FileNotFoundError:
+            except (FileNotFoundError, ProcessLookupError):
                 continue
     return total
 

@@ -3,15 +3,17 @@
 from html import escape
 from statistics import median
 
+from .systems import REFERENCES
+
 FIELDS = ("rps", "p50_ms", "p99_ms", "cpu_seconds_per_million", "context_switches_per_million")
-COLOURS = ("#8a8f98", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4")
+COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4")
 
 
 def summarise(rounds, systems, cases):
-    """Rounds to one entry per case and system: medians, and the ratio of throughput to Redis."""
+    """Rounds to one entry per case and system: medians, and the ratio of throughput to the faster reference."""
     summary = []
     for test, pipeline in cases:
-        reference = None
+        entries = []
         for system in systems:
             runs = [r for r in rounds if (r["system"], r["test"], r["pipeline"]) == (system, test, pipeline)]
             if not runs:
@@ -19,10 +21,9 @@ def summarise(rounds, systems, cases):
             entry = {"system": system, "test": test, "pipeline": pipeline, "rounds": len(runs)}
             entry |= {field: median(run[field] for run in runs) for field in FIELDS}
             entry |= {"rps_min": min(r["rps"] for r in runs), "rps_max": max(r["rps"] for r in runs)}
-            if system == "redis":
-                reference = entry["rps"]
-            entry["ratio"] = entry["rps"] / reference if reference else None
-            summary.append(entry)
+            entries.append(entry)
+        reference = max((entry["rps"] for entry in entries if entry["system"] in REFERENCES), default=None)
+        summary += [entry | {"ratio": reference and entry["rps"] / reference} for entry in entries]
     return summary
 
 
@@ -51,7 +52,7 @@ def table(summary, titles, peaks):
 
 
 def chart(summary, titles, subtitle):
-    """Throughput by case and system as an SVG, with the ratio to Redis on each bar."""
+    """Throughput by case and system as an SVG, with the ratio on each bar."""
     cases = list(dict.fromkeys((entry["test"], entry["pipeline"]) for entry in summary))
     systems = list(dict.fromkeys(entry["system"] for entry in summary))
     panels = list(dict.fromkeys(pipeline for _, pipeline in cases))
@@ -81,7 +82,7 @@ def chart(summary, titles, subtitle):
             colour = COLOURS[index % len(COLOURS)]
             box = f'x="{x}" y="{base - tall:.1f}" width="{bar - 4}" height="{tall:.1f}"'
             parts.append(f'<rect {box} fill="{colour}"/>')
-            if entry["ratio"] is not None and entry["system"] != "redis":
+            if entry["ratio"] is not None and entry["system"] not in REFERENCES:
                 parts.append(text(x + bar / 2 - 2, base - tall - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
         for place, test in enumerate(tests):
             parts.append(text(left + group * place, base + 16, test.upper(), 12))

@@ -1,4 +1,4 @@
-"""What is measured against what: redis-server, one Gyre node, three Gyre nodes.
+"""What is measured against what: redis-server, Valkey, one Gyre node, three Gyre nodes.
 
 Processes are those of compat/harness: each is a child that is remembered and ended by its own pid.
 """
@@ -6,6 +6,7 @@ Processes are those of compat/harness: each is a child that is remembered and en
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 
@@ -35,7 +36,8 @@ class Redis:
     """redis-server as its users run it for durability: append-only file, fsync every second."""
 
     tests = TESTS
-    name, title = "redis", "Redis, appendonly everysec"
+    name, title = "redis", "Redis"
+    program = "redis-server"
 
     def __init__(self, _binary):
         self.directory = tempfile.mkdtemp(prefix="gyre-bench-redis-")
@@ -48,11 +50,11 @@ class Redis:
 
     def start(self):
         """Starts it, again with the data that is there."""
-        command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory]
+        command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory]
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "everysec"]
         self.process = Process(command, os.path.join(self.directory, "log"))
         address = f"127.0.0.1:{self.port}"
-        wait_until("redis-server answers", lambda: answers(address), READY_SECONDS)
+        wait_until(f"{self.title} answers", lambda: answers(address), READY_SECONDS)
 
     def restart(self):
         """Stops it and starts it again."""
@@ -68,6 +70,17 @@ class Redis:
         """Ends the process and removes its data."""
         self.process.end()
         shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Valkey(Redis):
+    """Valkey, likewise."""
+
+    name, title = "valkey", "Valkey"
+
+    def __init__(self, binary):
+        installed = subprocess.check_output([os.path.join(ROOT, "scripts", "newer-references.sh")], text=True).split()
+        self.program = next((path for path in installed if path.endswith("valkey-server")), "valkey-server")
+        super().__init__(binary)
 
 
 class Gyre:
@@ -114,15 +127,20 @@ class OneWorker(One):
     flags = (*One.flags, "--workers", "1")
 
 
+class Small(One):
+    """The same with less than 1.5 times the memory that Redis takes for a million keys."""
+
+    name, title = "small", "Gyre, 1 node, memory 360mb"
+    flags = (*One.flags, "--memory", "360mb")
+    tests = ("set", "get")
+
+
 class Large(One):
-    """The same with data ten times as large as the row cache, for the million keys of a run that is not told otherwise.
+    """The same with data ten times as large as the caches, for the million keys of a run that is not told otherwise."""
 
-    The rest comes from the block cache. Only reads are measured: a write does not ask what was there.
-    """
-
-    name, title = "large", "Gyre, 1 node, data 10 x row cache"
-    flags = (*One.flags, "--row-cache-size", "16mb")
-    tests = ("get",)
+    name, title = "large", "Gyre, 1 node, data 10 x caches"
+    flags = (*One.flags, "--row-cache-size", "8mb", "--block-cache-size", "8mb", "--memtable-size", "8mb")
+    tests = ("set", "get")
 
 
 class Three(Gyre):
@@ -143,8 +161,9 @@ class ThreeAllCores(Three):
     flags = ()
 
 
-SYSTEMS = {system.name: system for system in (Redis, One, OneWorker, Large, Three, ThreeAllCores)}
-DEFAULT_SYSTEMS = ("redis", "one", "large", "three")
+SYSTEMS = {system.name: system for system in (Redis, Valkey, One, OneWorker, Small, Large, Three, ThreeAllCores)}
+REFERENCES = ("redis", "valkey") if shutil.which("micromamba") or shutil.which("valkey-server") else ("redis",)
+DEFAULT_SYSTEMS = (*REFERENCES, "one", "small", "large", "three")
 
 
 def load(port, keys, value_bytes):
