@@ -15,7 +15,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import client, measure  # noqa: E402
-from side.systems import ROOT, SYSTEMS  # noqa: E402
+from side.systems import BINARY, SYSTEMS  # noqa: E402
 
 SYSTEMS_MEASURED = ("redis", "one", "three")
 KEYS = 100_000
@@ -165,8 +165,7 @@ def main():
 def arguments():
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
+    parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="rounds (default: %(default)s)")
     parser.add_argument("--requests", type=int, default=20_000, help="requests of a case (default: %(default)s)")
     parser.add_argument("--only", action="append", choices=list(CASES), help="a case; may be given several times (default: all)")

@@ -21,7 +21,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, report, ycsb  # noqa: E402
-from side.systems import DEFAULT_SYSTEMS, ROOT, SPREAD, SYSTEMS, TESTS, Gyre, load  # noqa: E402
+from side.systems import BINARY, DEFAULT_SYSTEMS, ROOT, SPREAD, SYSTEMS, TESTS, Gyre, load  # noqa: E402
 
 VALUE_BYTES = 64
 # Behind the name of a test: all its requests go to one key, or one element.
@@ -68,7 +68,7 @@ def run_rounds(running, cases, options):
                     continue
                 measure.wait_idle(all_pids)
                 keys = 0 if test.endswith(ON_ONE) else options.keys
-                run = measure.run(system.port, system.pids, test, pipeline, requests, keys, VALUE_BYTES)
+                run = measure.run(system.port, system.pids, test, pipeline, requests, keys, VALUE_BYTES, system.client_flags)
                 results.append({"round": number, "system": name, "test": test, "pipeline": pipeline, **run})
                 label = f"round {number + 1}/{options.rounds}  {test.upper():11} P={pipeline:<2}  {name:8}"
                 print(f"{label} {run['rps']:>10,.0f} op/s  p99 {run['p99_ms']:.3f} ms", flush=True)
@@ -117,8 +117,7 @@ def about_machine():
 def arguments():
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
+    parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
     parser.add_argument("--old", help="another gyre binary, measured beside it")
     parser.add_argument("--rounds", type=int, default=9, help="rounds (default: %(default)s)")
     parser.add_argument("--requests", type=int, default=200_000, help="requests a test; four times as many with a pipeline")

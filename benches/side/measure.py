@@ -64,14 +64,14 @@ RANGES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 
 RANGE_REQUESTS_SHARE = 10
 
 
-def run(port, pids, test, pipeline, requests, keys, value_bytes):
+def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
     """Runs one test of redis-benchmark; answers its figures and the servers' costs. `keys` is 0 for a single one."""
     name = test.split()[0]
     if name in ycsb.WORKLOADS:
         return mixed(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
     requests //= RANGE_REQUESTS_SHARE if name in RANGES else 1
     what = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
-    return benchmark(port, pids, requests, keys, ["-d", str(value_bytes), "-P", str(pipeline), *what])
+    return benchmark(port, pids, requests, keys, [*flags, "-d", str(value_bytes), "-P", str(pipeline), *what])
 
 
 def mixed(port, pids, requests, pipeline, workload):

@@ -6,7 +6,7 @@ from statistics import median
 from .systems import REFERENCES
 
 FIELDS = ("rps", "p50_ms", "p99_ms", "cpu_seconds_per_million", "context_switches_per_million")
-COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4")
+COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8484d")
 
 
 def summarise(rounds, systems, cases):
@@ -49,6 +49,20 @@ def table(summary, titles, peaks):
     lines.append("")
     lines += [f"peak memory  {titles[name]}: {peak / 2**20:,.0f} MiB" for name, peak in peaks.items()]
     return "\n".join(line.rstrip() for line in lines)
+
+
+def medians(runs):
+    """Of each figure that `runs` have."""
+    return {name: median(run[name] for run in runs) for name in runs[0]}
+
+
+def markdown(rows):
+    """A table of `rows`, which have the same keys."""
+    def cell(value):
+        return value if isinstance(value, str) else f"{value:,}" if isinstance(value, int) else f"{value:.2f}"
+
+    lines = ["| " + " | ".join(map(cell, row)) + " |" for row in (rows[0], *map(dict.values, rows))]
+    return "\n".join([lines[0], "|" + "---|" * len(rows[0]), *lines[1:], ""])
 
 
 def chart(summary, titles, subtitle):

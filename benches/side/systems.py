@@ -18,6 +18,7 @@ from harness.servers import GyreCluster, Process, answers, free_ports  # noqa: E
 
 from . import ycsb  # noqa: E402
 
+BINARY = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
 READY_SECONDS = 60.0
 BATCH_KEYS = 500
 LOAD_TIMEOUT_SECONDS = 120.0
@@ -36,6 +37,7 @@ class Redis:
     """redis-server as its users run it for durability: append-only file, fsync every second."""
 
     tests = TESTS
+    client_flags = ()
     name, title = "redis", "Redis"
     program = "redis-server"
 
@@ -87,6 +89,7 @@ class Gyre:
     """A Gyre cluster; clients talk to its first node. `flags` are given to every node."""
 
     tests = TESTS
+    client_flags = ()
     nodes = 1
     flags = ()
 
@@ -127,6 +130,22 @@ class OneWorker(One):
     flags = (*One.flags, "--workers", "1")
 
 
+class Secure(One):
+    """The same by TLS. Keys are loaded without."""
+
+    name, title = "tls", "Gyre, 1 node, TLS"
+    tests = ("set", "get")
+
+    def __init__(self, binary):
+        self.files, port = tempfile.TemporaryDirectory(prefix="gyre-bench-tls-"), str(free_ports(1)[0])
+        key, certificate = (os.path.join(self.files.name, name) for name in ("key", "certificate"))
+        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost".split()
+        subprocess.run([*command, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+        self.flags += ("--tls-port", port, "--tls-key-file", key, "--tls-cert-file", certificate, "--tls-auth-clients", "no")
+        self.client_flags = ("--tls", "--insecure", "-p", port)
+        super().__init__(binary)
+
+
 class Small(One):
     """The same with less than 1.5 times the memory that Redis takes for a million keys."""
 
@@ -161,9 +180,9 @@ class ThreeAllCores(Three):
     flags = ()
 
 
-SYSTEMS = {system.name: system for system in (Redis, Valkey, One, OneWorker, Small, Large, Three, ThreeAllCores)}
+SYSTEMS = {system.name: system for system in (Redis, Valkey, One, OneWorker, Secure, Small, Large, Three, ThreeAllCores)}
 REFERENCES = ("redis", "valkey") if shutil.which("micromamba") or shutil.which("valkey-server") else ("redis",)
-DEFAULT_SYSTEMS = (*REFERENCES, "one", "small", "large", "three")
+DEFAULT_SYSTEMS = (*REFERENCES, "one", "tls", "small", "large", "three")
 
 
 def load(port, keys, value_bytes):

@@ -1,0 +1,44 @@
+"""Requests at a fixed rate, by paced.c."""
+
+import functools
+import os
+import subprocess
+import tempfile
+
+from . import client, measure
+
+VALUE = "x" * 64
+# As redis-benchmark sends them.
+COMMANDS = {
+    "set": f"SET key:__rand_int__ {VALUE}",
+    "get": "GET key:__rand_int__",
+    "incr": "INCR counter:__rand_int__",
+    "lpush": f"LPUSH mylist {VALUE}",
+    "lrange_100": "LRANGE mylist 0 99",
+    "lpop": "LPOP mylist",
+    "sadd": "SADD myset element:__rand_int__",
+    "spop": "SPOP myset",
+    "hset": f"HSET myhash element:__rand_int__ {VALUE}",
+    "zadd": "ZADD myzset __rand_int__ element:__rand_int__",
+    "zpopmin": "ZPOPMIN myzset",
+    "mset": "MSET" + f" key:__rand_int__ {VALUE}" * 10,
+}
+
+
+@functools.cache
+def compiled():
+    """A directory with the program, until this one ends."""
+    directory = tempfile.TemporaryDirectory(prefix="gyre-bench-")
+    source = os.path.join(os.path.dirname(__file__), "paced.c")
+    subprocess.run(["cc", "-O2", "-Wall", "-o", os.path.join(directory.name, "paced"), source], check=True)
+    return directory
+
+
+def run(ports, pids, test, rate, seconds, keys):
+    """Asks `ports` so many times a second in all. Answers latencies, and the processor time of `pids` for a request."""
+    requests, request = round(rate * seconds), client.request(*COMMANDS[test].split()).decode()
+    command = [os.path.join(compiled().name, "paced"), *map(str, (round(rate), requests, keys, request, *ports))]
+    before = measure.cpu_seconds(pids)
+    latencies = map(float, subprocess.check_output(command, timeout=measure.RUN_TIMEOUT_SECONDS).split())
+    spent_us = (measure.cpu_seconds(pids) - before) / requests * 1e6
+    return dict(zip(("p50 ms", "p99 ms", "p99.9 ms", "CPU µs"), (*latencies, spent_us)))
