@@ -5,6 +5,7 @@ pub mod clock;
 pub mod control;
 pub mod coordinator;
 pub mod decide;
+pub mod evict;
 pub mod forming;
 pub mod frame;
 pub mod gossip;

@@ -270,6 +270,10 @@ impl Clients for Connections {
         tracking::tell(worker, &self.shared, None, |copies| copies.hear(&heard, worker.now().wall));
     }
 
+    fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]) {
+        notifications::tell_evicted(worker, &self.shared, db, key);
+    }
+
     fn outdate(
         &self,
         worker: &Rc<Worker>,

@@ -208,6 +208,17 @@ pub async fn tell_expired(worker: Rc<Worker>, shared: Arc<Shared>) {
     }
 }
 
+/// Tells subscribers that `key` was evicted.
+pub fn tell_evicted(worker: &Rc<Worker>, shared: &Arc<Shared>, db: u8, key: &[u8]) {
+    let chosen = worker.config().notify_keyspace_events;
+    if chosen.has('e') {
+        for (channel, message) in posts(chosen, (db, key), "evicted") {
+            let (worker, shared) = (Rc::clone(worker), Arc::clone(shared));
+            tokio::task::spawn_local(async move { post(&worker, &shared, &channel, &message).await });
+        }
+    }
+}
+
 /// The keys that have expired behind `since`, up to `now`.
 fn expired(
     store: &Store,

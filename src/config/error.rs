@@ -73,6 +73,9 @@ pub enum ConfigError {
     /// The parameter exists for Redis's clients only and has one value.
     #[error("Gyre keeps {name} at '{value}'")]
     Fixed { name: &'static str, value: String },
+    /// Redis's one limit is two here.
+    #[error("keys are on disk: max-data limits them, and memory the caches")]
+    MaxMemory,
     /// More clients than the system has files for.
     #[error(
         "The operating system is not able to handle the specified number of clients, try with {possible}"
@@ -112,6 +115,7 @@ impl ConfigError {
             ConfigError::Immutable { name } => failed(name, "can't set immutable config"),
             ConfigError::Duplicate { name } => failed(name, "duplicate parameter"),
             ConfigError::Fixed { name, .. } => failed(name, &self.to_string()),
+            ConfigError::MaxMemory => failed("maxmemory", &self.to_string()),
             ConfigError::TooManyClients { .. } => failed("maxclients", &self.to_string()),
             ConfigError::Access { source, .. } => format!("ERR Rewriting config file: {source}"),
             other => format!("ERR {other}"),

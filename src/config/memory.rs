@@ -21,6 +21,8 @@ const MEMTABLES: usize = 3;
 const MEMTABLE_MAX: usize = 64 << 20;
 /// This part of the row cache comes on top of it, for which keys there are.
 const KEYS_PART: usize = 32;
+/// Eight bytes for each key of 128.
+const USAGE_PART: usize = 16;
 
 /// How much memory this process may use, in bytes: the machine's, or what the tightest control group around it allows (a
 /// container, a unit of systemd).
@@ -42,6 +44,11 @@ impl Config {
         let caches = memory - MEMTABLES * self.memtable_size;
         self.block_cache_size = caches / 2;
         self.row_cache_size = caches / 2 / (1 + KEYS_PART) * KEYS_PART;
+    }
+
+    /// What it may take to know which keys are read, if they are evicted by that. It comes on top.
+    pub fn usage_size(&self) -> usize {
+        (self.max_data.min(self.memory) / USAGE_PART).max(1 << 20)
     }
 
     /// What caches and memtables may take together, in bytes: `memory`, unless one of its parts was given. With the row cache

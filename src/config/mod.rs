@@ -21,6 +21,7 @@ pub mod view;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use gyre_cluster::evict::Policy;
 use gyre_cluster::hints::REPLAY_RATE_DEFAULT;
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::Levels;
@@ -113,6 +114,10 @@ pub struct Config {
     pub row_cache_size: usize,
     /// Free bytes on the disk below which no values are written; 0 = a tenth of it, 2 GiB at most.
     pub disk_reserve: usize,
+    /// What keys and values may weigh; 0 = any amount.
+    pub max_data: usize,
+    /// Which keys go beyond that.
+    pub maxmemory_policy: Policy,
     /// The longest argument of a request, and the longest string that commands make.
     pub proto_max_bulk_len: usize,
     /// Requests that a client may send while it takes no replies.
@@ -144,7 +149,7 @@ pub struct Config {
     /// Which events of keys are published.
     pub notify_keyspace_events: KeyEvents,
     /// Age in seconds at which the record of a deletion may go, once all replicas have agreed that they have it.
-    pub tombstone_grace_seconds: u64,
+    pub tombstone_grace_seconds: Option<u64>,
     /// Seconds between two comparisons of what two nodes both keep; 0 = only when asked to, and of marked slots.
     pub repair_interval_seconds: u64,
     /// Records a second that this node sends and takes in for repair.
@@ -230,6 +235,8 @@ impl Default for Config {
             block_cache_size: 0,
             row_cache_size: 0,
             disk_reserve: 0,
+            max_data: 0,
+            maxmemory_policy: Policy::NoEviction,
             proto_max_bulk_len: 512 << 20,
             client_query_buffer_limit: 1 << 30,
             client_output_buffer_limit: OutputLimits::default(),
@@ -249,7 +256,7 @@ impl Default for Config {
             tracking_staleness_ms: u64::try_from(STALENESS_DEFAULT.as_millis()).unwrap_or(u64::MAX),
             tracking_table_max_keys: 1_000_000,
             notify_keyspace_events: KeyEvents::default(),
-            tombstone_grace_seconds: GRACE_DEFAULT.as_secs(),
+            tombstone_grace_seconds: None,
             phi_threshold: 8.0,
             gossip_interval_ms: 1_000,
             client_mode: ClientMode::Standalone,
@@ -276,6 +283,13 @@ impl Default for Config {
 }
 
 impl Config {
+    /// `tombstone-grace`, as it was given or follows. A cache deletes as fast as it is written, and cannot remember that for days.
+    pub fn tombstone_grace_seconds(&self) -> u64 {
+        const OF_A_CACHE: u64 = 3_600;
+        let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, Policy::AllKeys(_));
+        self.tombstone_grace_seconds.unwrap_or(if is_cache { OF_A_CACHE } else { GRACE_DEFAULT.as_secs() })
+    }
+
     /// The port that others follow: that of clients, or the one for TLS if there is no other.
     pub fn client_port(&self) -> u16 {
         if self.port == 0 { self.tls_port } else { self.port }

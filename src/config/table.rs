@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use gyre_cluster::evict::Policy;
 use gyre_cluster::gossip::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::modify::STRING_BYTES_MAX;
@@ -39,6 +40,7 @@ impl Setting {
     pub fn default_rule(&self) -> Option<&'static str> {
         match self.name {
             "workers" => Some("one for each core"),
+            "tombstone-grace" => Some("72 hours; 1 if all keys may be evicted"),
             "peer-port" => Some("port + 10000"),
             "memory" => Some("half of what the machine or the container has"),
             "memtable-size" | "block-cache-size" | "row-cache-size" => Some("a part of memory"),
@@ -173,6 +175,12 @@ pub static SETTINGS: &[Setting] = &[
     plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 is a tenth of the disk, 2gb at most" runtime,
         "Free space on the disk below which a node takes no writes but deletions (0: a tenth of the disk, 2 GiB at most); a warning comes at twice as much",
         disk_reserve, show, size),
+    plain!("max-data" "SIZE" "a size such as 100gb; 0 is no limit" runtime,
+        "Keys and values that a node keeps at most, before compression; 0 is no limit", max_data, show, size),
+    plain!("maxmemory-policy" "POLICY"
+        "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, volatile-random or volatile-ttl"
+        runtime, "Which keys are evicted at max-data, by the names of Redis", maxmemory_policy,
+        |policy: &Policy| policy.name().into(), Policy::parse),
     plain!("proto-max-bulk-len" "SIZE" "a size from 1mb to 2gb" runtime,
         "Longest argument of a request, and longest string that commands make", proto_max_bulk_len, show,
         |text| size_from(text, 1 << 20).filter(|bytes| *bytes as u64 <= STRING_BYTES_MAX)),
@@ -217,9 +225,10 @@ pub static SETTINGS: &[Setting] = &[
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" runtime,
         "Time between two passes that free the values of keys which have expired", ttl_sweep_interval_seconds, show,
         |text| whole(text, 1, 86_400)),
-    plain!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" runtime,
+    setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" runtime,
         "How old a deletion must be before its record may go, and how long a node may be away; the same on all nodes",
-        tombstone_grace_seconds, show, |text| whole(text, 10, 315_360_000)),
+        |config| config.tombstone_grace_seconds().to_string(),
+        |config, text| { config.tombstone_grace_seconds = Some(whole(text, 10, 315_360_000)?); Some(()) }),
     plain!("repair-interval" "SECONDS" "a number of seconds; 0 is never" runtime,
         "How often two nodes compare what both keep; 0 is only when asked to, and where a hint was dropped",
         repair_interval_seconds, show, seconds),
@@ -435,6 +444,8 @@ mod tests {
         ("block-cache-size", "1048576", ["0", "x"]),
         ("row-cache-size", "0", ["-1", "x"]),
         ("disk-reserve", "1048576", ["-1", "x"]),
+        ("max-data", "1048576", ["-1", "x"]),
+        ("maxmemory-policy", "volatile-ttl", ["allkeys-ttl", ""]),
         ("proto-max-bulk-len", "1048576", ["1kb", "3gb"]),
         ("client-query-buffer-limit", "1048576", ["1kb", "x"]),
         ("client-output-buffer-limit", "normal 1 2 3 slave 0 0 0 pubsub 4 5 6", ["normal", ""]),

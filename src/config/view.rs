@@ -12,7 +12,7 @@ use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
 
 /// Parameters of Redis that have one value here. Setting them to that value succeeds, to another fails: a client that
-/// asks for an eviction policy must not believe it got it.
+/// asks for a snapshot every minute must not believe it got it.
 const FIXED: &[(&str, &str)] = &[
     ("active-expire-effort", "1"),
     ("activedefrag", "no"),
@@ -43,7 +43,6 @@ const FIXED: &[(&str, &str)] = &[
     ("lua-time-limit", "5000"),
     ("maxmemory", "0"),
     ("maxmemory-clients", "0"),
-    ("maxmemory-policy", "noeviction"),
     ("maxmemory-samples", "5"),
     ("min-replicas-to-write", "0"),
     ("pidfile", ""),
@@ -86,6 +85,7 @@ impl Config {
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let setting = match self.parameter(name)? {
             Parameter::Fixed(_, only) if value == only => return Ok(()),
+            Parameter::Fixed("maxmemory", _) => return Err(ConfigError::MaxMemory),
             Parameter::Fixed(name, value) => return Err(ConfigError::Fixed { name, value }),
             Parameter::Setting(setting) => setting,
         };
@@ -257,10 +257,7 @@ mod tests {
             refuse("maxclients", "x"),
             "ERR CONFIG SET failed (possibly related to argument 'maxclients') - argument couldn't be parsed into an integer"
         );
-        assert!(
-            refuse("maxmemory-policy", "allkeys-lru")
-                .ends_with("Gyre keeps maxmemory-policy at 'noeviction'")
-        );
+        assert!(refuse("maxmemory-samples", "10").ends_with("Gyre keeps maxmemory-samples at '5'"));
     }
 
     #[test]

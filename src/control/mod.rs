@@ -19,16 +19,18 @@ use std::time::{Duration, Instant};
 use gyre_cluster::control::{Control, Effect, Here, Input, Job, News, Options, SeedNews, Settings};
 use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::decide::Refusal;
+use gyre_cluster::evict::Limit;
 use gyre_cluster::forming::FormingOptions;
 use gyre_cluster::gossip::{Cause, GossipSettings};
 use gyre_cluster::handshake::Peer;
 use gyre_cluster::message::Message;
+use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::purge::absence::Vote;
 use gyre_cluster::repair::Trouble;
 use gyre_cluster::topology::{Plan, Step, Topology};
-use gyre_storage::{Hint, KeyRef, Record, Store};
+use gyre_storage::{Hint, KeyRef, Record, Sample, Store};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
@@ -170,7 +172,7 @@ fn settings(config: &Config) -> Settings {
             phi_threshold: config.phi_threshold,
             ..GossipSettings::default()
         },
-        grace: Duration::from_secs(config.tombstone_grace_seconds),
+        grace: Duration::from_secs(config.tombstone_grace_seconds()),
         hint_window: Duration::from_secs(config.hint_window_seconds),
         hint_rate: config.hint_replay_rate,
         repair_interval: Duration::from_secs(config.repair_interval_seconds),
@@ -179,6 +181,12 @@ fn settings(config: &Config) -> Settings {
         replace_after: Duration::from_secs(config.replace_after_seconds),
         sweep_interval: Duration::from_secs(config.ttl_sweep_interval_seconds),
         staleness: Duration::from_millis(config.tracking_staleness_ms),
+        limit: Limit {
+            bytes: config.max_data as u64,
+            policy: config.maxmemory_policy,
+            databases: config.databases,
+            usage_bytes: config.usage_size(),
+        },
     }
 }
 
@@ -239,6 +247,9 @@ impl Plane {
             Effect::Close { db, key } => node.on_worker(HANDING_WORKER, move |worker| {
                 // If it fails the next pass finds the key again.
                 drop(worker.ask(|core, shell, now, tag| core.close(shell, now, tag, KeyRef::new(db, &key))));
+            }),
+            Effect::Evict(victims) => node.on_worker(HANDING_WORKER, move |worker| {
+                spawn_local(evict(Rc::clone(worker), victims));
             }),
             Effect::Judged { peer, down } => judge(node, peer, down),
             Effect::Room { peer, has_room } => {
@@ -314,6 +325,22 @@ async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
     let mark = [(hint.key().slot(), hint.missed)];
     blocking(move || matches!(store.fits_memory(hint.key()), Ok(false)) && store.mark_slots(&mark).is_ok())
         .await
+}
+
+/// Deletes `victims`, so many at a time that clients of the same worker hardly wait.
+async fn evict(worker: Rc<Worker>, victims: Vec<Sample>) {
+    const TOGETHER: usize = 512;
+    let mut keys = 0;
+    for some in victims.chunks(TOGETHER) {
+        let ask = |victim| (victim, worker.ask(|core, shell, now, tag| core.evict(shell, now, tag, victim)));
+        for (victim, asked) in some.iter().map(ask).collect::<Vec<_>>() {
+            if let Outcome::Modified(ModifyReply::Integer(1)) = asked.await {
+                worker.clients().evicted(&worker, victim.db, &victim.key);
+                keys += 1;
+            }
+        }
+    }
+    worker.node().tell_control(Input::Evicted { keys });
 }
 
 /// Why `peer` is down, if it is, as far as gossip knows: for every worker.

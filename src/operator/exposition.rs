@@ -2,6 +2,7 @@
 
 use gyre_cluster::channels::ByKind;
 use gyre_cluster::coordinator::{OperationClass, Statistics};
+use gyre_cluster::evict::EvictionStatus;
 use gyre_cluster::hints::TargetStatus;
 use gyre_cluster::level::Consistency;
 use gyre_cluster::purge::PurgeStatus;
@@ -67,6 +68,7 @@ pub struct Gauges {
     pub hint_targets: Vec<TargetStatus>,
     /// What the sweeper of expired rows has done.
     pub sweeping: SweepStatus,
+    pub eviction: EvictionStatus,
     pub purging: PurgeStatus,
     /// How old the least purge horizon is; `None` while some slot has none.
     pub purge_horizon_seconds: Option<u64>,
@@ -108,6 +110,7 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
     hints(&mut families, gauges);
     repair::add(&mut families, &gauges.repair, gauges.oldest_unverified_seconds);
     sweeping(&mut families, &gauges.sweeping);
+    eviction(&mut families, &gauges.eviction);
     purge::add(&mut families, &gauges.purging, gauges.purge_horizon_seconds);
     store::add(&mut families, &gauges.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
@@ -325,6 +328,15 @@ fn hints(out: &mut Families, gauges: &Gauges) {
     );
     let rate = each(|target| target.rate);
     out.gauges("gyre_hint_replay_keys_per_second", "Keys handed over to the peer lately.", rate);
+}
+
+fn eviction(out: &mut Families, status: &EvictionStatus) {
+    out.counter(
+        "gyre_evicted_keys_total",
+        "Keys that this node has evicted, for all replicas.",
+        status.evicted,
+    );
+    out.gauge("gyre_used_data_bytes", "Keys and values of this node; 0 without max-data.", status.bytes);
 }
 
 fn sweeping(out: &mut Families, status: &SweepStatus) {

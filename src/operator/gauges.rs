@@ -67,6 +67,7 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
         hint_targets: control.hints,
         repair: control.repair,
         sweeping: control.sweep,
+        eviction: control.eviction,
         purging: control.purge,
         purge_horizon_seconds: purge::horizon_seconds(node),
         peers: peers.collect(),

@@ -53,6 +53,9 @@ pub trait Clients {
     /// Takes in which keys have changed, for clients that keep copies.
     fn hear(&self, worker: &Rc<Worker>, heard: &Heard);
 
+    /// This node has evicted a key: whoever listens for that is told.
+    fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
+
     /// Tells clients of this worker, in order, which of their copies are old. Client `changed_by` has changed them. Answers whom other
     /// connections are to tell instead.
     fn outdate(

@@ -30,6 +30,7 @@ mod stats;
 mod store;
 mod superseded;
 pub mod tree;
+mod usage;
 pub mod varint;
 pub mod version;
 
@@ -56,5 +57,9 @@ pub use row::{Body, Cell, FORMED_BYTES_MAX, Form, Row};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
 pub use stats::{DamageStats, EngineStats, StoreStats};
-pub use store::{Checkpoint, ElementsPage, FORMAT, PurgeStep, Store, SweepPass, SweepStep, TOUCHED_MAX};
+pub use store::{
+    Checkpoint, ElementsPage, FORMAT, PurgeStep, Sample, Store, SweepPass, SweepStep, TOUCHED_MAX, Weigh,
+    Weighed,
+};
+pub use usage::{Usage, Use};
 pub use version::{Hlc, UnixMillis, Version};

@@ -73,6 +73,8 @@ pub(crate) struct Found {
     long: Option<Long>,
     complete: Option<Record>,
     is_cut: bool,
+    /// How long the string is, if it was not wanted.
+    pub(crate) bytes_left_out: usize,
 }
 
 /// A record whose string is being put together.
@@ -115,6 +117,8 @@ impl Found {
                 // A string that was put in chunks is there.
                 let is_in_chunks = self.cells.is_rewritten_since(key.version);
                 if is_in_chunks || strings == Strings::None && !self.cells.has_counters() {
+                    let bytes = register.value.map_or(0, <[u8]>::len) + value.in_parts;
+                    self.bytes_left_out = if is_in_chunks { 0 } else { bytes };
                     register.value = register.value.map(|_| &[][..]);
                 }
                 let mut builder: RecordBuilder<'_> = std::mem::take(&mut self.cells);

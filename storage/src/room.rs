@@ -90,6 +90,10 @@ impl Room {
         written >= self.look_at.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
     /// The disk was looked at. 0 is the usual reserve; `None` leaves it as it was.
     pub(crate) fn look(&self, space: Space, reserve: Option<u64>) -> DiskStats {
         let mut seen = self.seen.lock();

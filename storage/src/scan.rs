@@ -170,7 +170,9 @@ pub(crate) struct Seen<'a> {
     pub(crate) sibling_cells: usize,
     /// How many elements, likewise.
     pub(crate) elements: usize,
-    /// Whether it has so many that its record has only the [`Detail`] that was wanted.
+    /// How long the string is that its record lacks.
+    pub(crate) bytes_left_out: usize,
+    /// Whether it has so many elements that its record has only the [`Detail`] that was wanted.
     pub(crate) is_large: bool,
     /// How many keys were passed, wanted or not.
     pub(crate) keys: usize,
@@ -283,6 +285,7 @@ impl Walker<'_> {
         let key = current.shared.get(current.key_at..).unwrap_or_default();
         let sibling_cells = current.found.as_ref().map_or(0, Found::sibling_cells);
         let elements = current.found.as_ref().map_or(0, Found::elements);
+        let bytes_left_out = current.found.as_ref().map_or(0, |found| found.bytes_left_out);
         let found = current.found.take().map(|found| (current.db, key, found.into_record()));
         let slot = KeyRef::at(current.db, key, u64::from(current.prefix) << 32).slot();
         if !(self.visit)(Seen {
@@ -290,6 +293,7 @@ impl Walker<'_> {
             found,
             sibling_cells,
             elements,
+            bytes_left_out,
             is_large: current.is_large,
             keys: self.keys,
         }) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -30,6 +30,7 @@ use crate::scan::{self, Detail, KeysPage, Limits, Range, ScanPage};
 use crate::slots::SlotRun;
 use crate::stats::StoreStats;
 use crate::tree::{PrefixRange, Tree};
+use crate::usage::Usage;
 use crate::version::{Hlc, UnixMillis, Version};
 
 mod checkpoint;
@@ -43,6 +44,7 @@ mod mend;
 mod purge;
 mod sweep;
 mod tree;
+mod weigh;
 
 use documents::META_CLOCK_MARK;
 
@@ -52,6 +54,7 @@ pub use format::FORMAT;
 pub use large::ElementsPage;
 pub use purge::PurgeStep;
 pub use sweep::{SweepPass, SweepStep};
+pub use weigh::{Sample, Weigh, Weighed};
 
 /// How many keys a page of [`Store::live_keys`] may pass: some milliseconds of work.
 const PASSED_KEYS_MAX: usize = 1 << 14;
@@ -86,6 +89,8 @@ pub struct Store {
     tree: Tree,
     incomplete: Incomplete,
     room: Room,
+    is_overweight: AtomicBool,
+    usage: Usage,
     /// Held while a copy takes the place of a damaged database: no tree or count is half of the one and half of the other.
     replacing: RwLock<()>,
     commits: AtomicU64,
@@ -154,6 +159,8 @@ impl Store {
             tree,
             incomplete,
             room: Room::default(),
+            is_overweight: AtomicBool::default(),
+            usage: Usage::default(),
             replacing: RwLock::default(),
             cache: RowCache::new(options.row_cache_bytes, mark),
             horizons,
@@ -286,7 +293,12 @@ impl Store {
         tier: Tier,
         strings: Strings,
     ) -> Result<Option<Record>, StorageError> {
-        let record = match (self.cache.get(key), key.extent) {
+        let lookup = self.cache.get(key);
+        // Requests look into memory first, and upkeep does not.
+        if tier == Tier::Memory && self.usage.is_on() && !matches!(lookup, Lookup::Absent) {
+            self.usage.note(key.slot(), key.hash64());
+        }
+        let record = match (lookup, key.extent) {
             (Lookup::Hit(record), extent) => record.excerpt(extent),
             (Lookup::Absent, _) => {
                 self.incomplete.check(iter::once(key.slot()))?;
@@ -462,7 +474,7 @@ impl Store {
     /// Whether rows with values should be kept away from this store, for want of room on its disk. Nothing keeps them from
     /// being committed as long as there is any: what was under way, deletions, documents.
     pub fn is_full(&self) -> bool {
-        self.room.is_full()
+        self.room.is_full() || self.is_overweight.load(Ordering::Relaxed)
     }
 
     /// Why the store accepts no more writes, if it does not.

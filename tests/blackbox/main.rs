@@ -14,6 +14,7 @@ mod collections;
 mod concurrency;
 mod copies;
 mod durability;
+mod eviction;
 mod expiry;
 mod forming;
 mod health;

@@ -23,6 +23,7 @@ pub(super) enum Part {
     /// Results of repair that were held back.
     Resting,
     Sweep,
+    Evict,
     Purge,
     /// What this node keeps for others.
     Kept,
@@ -54,6 +55,7 @@ impl Agenda {
             Part::Repair,
             Part::Resting,
             Part::Sweep,
+            Part::Evict,
             Part::Purge,
             Part::Kept,
             Part::Absences,

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Hint, Hlc, Record, SlotSet, StorageError};
+use gyre_storage::{Hint, Hlc, Record, Sample, SlotSet, StorageError};
 
 use super::forming::SeedNews;
 use super::job::{Done, Job};
 use crate::clock::agreement::{Judgement, Skew};
 use crate::decide::Standing;
+use crate::evict::{EvictionStatus, Limit};
 use crate::forming::FormingOptions;
 use crate::gossip::{Cause, GossipSettings, KeptFor, PeerView};
 use crate::hints::{HINT_WINDOW_DEFAULT, REPLAY_RATE_DEFAULT, TargetStatus};
@@ -65,6 +66,8 @@ pub struct Settings {
     pub sweep_interval: Duration,
     /// How old a copy may be that a client keeps ([`crate::tracking`]).
     pub staleness: Duration,
+    /// How much the keys may weigh.
+    pub limit: Limit,
 }
 
 impl Default for Settings {
@@ -80,6 +83,7 @@ impl Default for Settings {
             replace_after: REPLACE_AFTER_DEFAULT,
             sweep_interval: SWEEP_INTERVAL_DEFAULT,
             staleness: STALENESS_DEFAULT,
+            limit: Limit::default(),
         }
     }
 }
@@ -150,6 +154,8 @@ pub enum Input {
         /// What it has now.
         record: Option<Record>,
     },
+    /// [`Effect::Evict`] is done, and so many keys are gone.
+    Evicted { keys: u64 },
     /// Every coordinator has done what [`Effect::Fence`] asked for, and what they had taken before is stored.
     Fenced {
         /// The epoch.
@@ -177,6 +183,8 @@ pub enum Effect {
     Replay { target: NodeId, hint: Hint },
     /// Have a coordinator [close](crate::coordinator::Coordinator::close) a key whose collection has expired.
     Close { db: u8, key: Vec<u8> },
+    /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys; answered by [`Input::Evicted`].
+    Evict(Vec<Sample>),
     /// For every coordinator: the peer counts as up, or as down for this cause.
     Judged {
         peer: NodeId,
@@ -287,6 +295,7 @@ pub struct Status {
     pub repair: RepairStatus,
     pub purge: PurgeStatus,
     pub sweep: SweepStatus,
+    pub eviction: EvictionStatus,
     /// What this node has done for a change of the ring.
     pub progress: Progress,
     /// What the ring waits for to be as it is wanted.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use gyre_storage::{
-    ExpiryPass, Hint, Hlc, PurgeHorizon, PurgeStep, Slot, SlotSet, StorageError, Store, SweepStep, UnixMillis,
+    ExpiryPass, Hint, Hlc, PurgeHorizon, PurgeStep, Slot, SlotSet, StorageError, Store, SweepStep,
+    UnixMillis, Weigh, Weighed,
 };
 
 use crate::hints::Replayed;
@@ -25,6 +26,8 @@ pub(super) const META_ABSENCES: &str = "absences";
 pub enum Job {
     /// A step of sweeping expired rows.
     Sweep(Sweep),
+    /// A step of eviction.
+    Weigh(Weigh),
     ReadHints {
         target: NodeId,
         /// Behind which one; `None` from the first on.
@@ -102,6 +105,8 @@ pub enum Job {
 pub enum Done {
     /// Of [`Job::Sweep`].
     Swept(Result<SweepStep, StorageError>),
+    /// Of [`Job::Weigh`].
+    Weighed(Result<Weighed, StorageError>),
     /// Of [`Job::ReadHints`].
     HintsRead(NodeId, Result<Vec<Hint>, StorageError>),
     /// Of [`Job::DropHints`].
@@ -137,6 +142,7 @@ impl Job {
     pub fn run(self, store: &Store) -> Done {
         match self {
             Job::Sweep(Sweep { pass, until, limit }) => Done::Swept(store.sweep(pass, until, limit)),
+            Job::Weigh(page) => Done::Weighed(store.weigh(&page)),
             Job::ReadHints { target, after, limit } => {
                 Done::HintsRead(target, store.hints_page(target.0, after.as_ref(), limit))
             }

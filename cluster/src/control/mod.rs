@@ -2,7 +2,7 @@
 //!
 //! Its *parts* have cores of their own: how there comes to be a cluster ([`crate::forming`]), the time ([`crate::clock`]), who
 //! lives ([`crate::gossip`]), what others missed ([`crate::hints`]), whether replicas
-//! agree ([`crate::repair`]), what has expired ([`crate::sweep`]), what may be forgotten and who was away for too long
+//! agree ([`crate::repair`]), what has expired ([`crate::sweep`]), what is too much ([`crate::evict`]), what may be forgotten and who was away for too long
 //! ([`crate::purge`]). Here they meet: all see the same members, the same peers and the same time.
 //!
 //! The shell gives one [`Input`] at a time to [`Control::step`] and carries the [`Effect`]s out. Whatever may wait for the disk
@@ -16,6 +16,7 @@ mod agenda;
 mod api;
 mod clocks;
 mod deletion;
+mod eviction;
 mod forming;
 mod job;
 mod peers;
@@ -46,6 +47,7 @@ use upkeep::Upkeep;
 use crate::clock::HybridClock;
 use crate::clock::agreement::Judgement;
 use crate::decide::{Decide, Voter};
+use crate::evict::Evictor;
 use crate::gossip::{Gossip, KeptFor, PeerView, StoreState};
 use crate::hints::{Replay, ReplayConfig};
 use crate::message::Message;
@@ -96,6 +98,7 @@ pub struct Control {
     /// Results that are held back for a while, so that clients have the processor.
     resting: Vec<(MonoMicros, Done)>,
     sweeper: Sweeper,
+    evictor: Evictor,
     /// Since the node has a time and the cluster has formed.
     purge: Option<Purge>,
     /// Who held purging up when that was said last, and when.
@@ -153,6 +156,7 @@ impl Control {
             ),
             resting: Vec::new(),
             sweeper: Sweeper::new(here.settings.sweep_interval, clock.drift_ms_max(), now),
+            evictor: Evictor::default(),
             purge: None,
             held_up: (now, Vec::new()),
             floor: Hlc::ZERO,
@@ -193,6 +197,10 @@ impl Control {
                 self.hints.answered(now, target, hint, record);
                 self.agenda.soon(Part::Hints, now);
             }
+            Input::Evicted { keys } => {
+                self.evictor.evicted(keys);
+                self.agenda.at(Part::Evict, now);
+            }
             Input::Fenced { epoch } => self.fenced(here, epoch),
             Input::Repair => self.request_repair(here, None, effects),
             Input::RepairEverywhere(slots) => self.request_repair(here, Some(&slots), effects),
@@ -208,6 +216,7 @@ impl Control {
                 Part::Repair => self.compare(here, effects),
                 Part::Resting => self.go_on_rested(here, effects),
                 Part::Sweep => self.sweep(here, effects),
+                Part::Evict => self.evict(here, effects),
                 Part::Purge => self.purge(here, effects),
                 Part::Kept => self.look_for_kept(here, effects),
                 Part::Absences => self.watch_absences(here, effects),
@@ -239,6 +248,7 @@ impl Control {
             repair: self.repair.status(now.mono),
             purge: self.purge.as_ref().map(|purge| purge.status().clone()).unwrap_or_default(),
             sweep: self.sweeper.status(),
+            eviction: self.evictor.status(),
             progress: self.transition.progress(),
             obstacle: self.transition.obstacle().cloned(),
         }
@@ -294,6 +304,7 @@ impl Control {
             Ok(Message::Gossip { bytes }) => ("gossip", self.hear_gossip(here, from, bytes, effects)),
             Ok(Message::Exchange { bytes }) => ("repair", self.hear_repair(here, from, bytes, effects)),
             Ok(Message::Purge { bytes }) => ("purging", self.hear_purge(here, from, bytes)),
+            Ok(Message::Used { bytes }) => ("eviction", self.hear_uses(bytes)),
             Ok(Message::Decide { bytes }) => ("deciding", self.hear_decide(here, from, bytes, effects)),
             Ok(Message::AskChanges { asked_at, process, from: since }) => {
                 return self.answer_changes(from, (asked_at, process, since), effects);
@@ -313,7 +324,8 @@ impl Control {
             Done::Swept(result) => {
                 let mut step = or_news(result, "sweep expired keys", effects);
                 let expired = step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
-                let closed = expired.into_iter().filter(|(db, key)| self.is_first_up(KeyRef::new(*db, key)));
+                let leads = |key: KeyRef<'_>| self.first_up(key.slot()) == Some(self.options.node);
+                let closed = expired.into_iter().filter(|(db, key)| leads(KeyRef::new(*db, key)));
                 effects.extend(closed.map(|(db, key)| Effect::Close { db, key }));
                 self.sweeper.swept(here.now.mono, took, step);
                 self.agenda.at(Part::Sweep, here.now.mono);
@@ -327,6 +339,7 @@ impl Control {
             Done::HorizonsRaised(..) | Done::Purged(..) | Done::Kept(..) => {
                 self.purge_done(here, done, took, effects);
             }
+            Done::Weighed(page) => self.weighed(here, page, effects),
             Done::Counted(are_more) => self.keys_counted(here, are_more, took, effects),
             Done::Mended(lost) => self.mended(here, lost, effects),
             Done::Voted(result) => {

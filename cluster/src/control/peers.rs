@@ -1,6 +1,6 @@
 //! Who lives, and who can be given rows: what gossip says and where there are links.
 
-use gyre_storage::KeyRef;
+use gyre_storage::Slot;
 
 use super::agenda::Part;
 use super::clocks::ask_for_clock;
@@ -28,11 +28,9 @@ impl Control {
         self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down && !peer.is_full)
     }
 
-    /// Whether this node is the first of the key's replicas that are up: one is enough to see to what all of them find.
-    pub(super) fn is_first_up(&self, key: KeyRef<'_>) -> bool {
-        let own = self.options.node;
-        let mut replicas = self.ring.replicas(key.slot()).iter();
-        replicas.find(|&&id| id == own || self.takes_rows(id)) == Some(&own)
+    /// The first of the slot's replicas that are up: one is enough to see to what all of them find.
+    pub(super) fn first_up(&self, slot: Slot) -> Option<NodeId> {
+        self.ring.replicas(slot).iter().copied().find(|&id| id == self.options.node || self.takes_rows(id))
     }
 
     /// Whether `peer` lives, as far as this node or others know.

@@ -8,7 +8,7 @@
 //! 2. It reads the key. If nothing there is newer than the question was, the change has not been done, and never will be: now it is.
 //!    Otherwise the client hears that it may have been ([`Failure::Timeout`]).
 
-use gyre_storage::{Hlc, KeyRef};
+use gyre_storage::{Hlc, KeyRef, Sample};
 
 use super::Coordinator;
 use super::context::{Context, Environment};
@@ -57,11 +57,27 @@ impl Coordinator {
     /// Deletes the collection that `key` has, if a majority says that it has expired: somebody may have prolonged it. Ends as
     /// [`Coordinator::modify`].
     pub fn close(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
+        // Whatever runs on it deletes what has expired.
+        self.modify_by_majority(shell, now, tag, key, &Modify::Run { commands: &[] });
+    }
+
+    /// Deletes a key, if a majority says that it was not written since it was sampled. Ends as [`Coordinator::modify`], and replies 1 if so.
+    pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &Sample) {
+        let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
+        self.modify_by_majority(shell, now, tag, key, &Modify::DeleteIfVersion { version });
+    }
+
+    fn modify_by_majority(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        key: KeyRef<'_>,
+        modify: &Modify<'_>,
+    ) {
         let (read, write, quorums) = (Consistency::Quorum, Consistency::Quorum, Quorums::Strict);
         let levels = Levels { read, write, quorums };
         let origin = Origin::Client { tag, class: OperationClass::Admin, level: write };
-        // Whatever runs on it deletes what has expired.
-        let modify = &Modify::Run { commands: &[] };
         self.lead(shell, now, origin, key, (modify, levels), Former::Nobody);
     }
 

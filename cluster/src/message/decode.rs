@@ -137,6 +137,7 @@ impl<'a> Reader<'a> {
             kind::GOSSIP => Message::Gossip { bytes: self.rest() },
             kind::PURGE => Message::Purge { bytes: self.rest() },
             kind::DECIDE => Message::Decide { bytes: self.rest() },
+            kind::USED => Message::Used { bytes: self.rest() },
             kind::EXCHANGE => Message::Exchange { bytes: self.rest() },
             kind::CHANNELS => Message::Channels { request: self.request()?, bytes: self.rest() },
             kind::RUN => Message::Run { request: self.request()?, bytes: self.rest() },

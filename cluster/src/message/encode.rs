@@ -125,6 +125,7 @@ impl Message<'_> {
             Message::Gossip { .. } => out.push(kind::GOSSIP),
             Message::Purge { .. } => out.push(kind::PURGE),
             Message::Decide { .. } => out.push(kind::DECIDE),
+            Message::Used { .. } => out.push(kind::USED),
             Message::Exchange { .. } => out.push(kind::EXCHANGE),
             Message::Channels { request, .. } => put_kind(out, kind::CHANNELS, *request),
             Message::Told { request, .. } => put_kind(out, kind::TOLD, *request),
@@ -176,6 +177,7 @@ impl Message<'_> {
             | Message::Exchange { bytes }
             | Message::Purge { bytes }
             | Message::Decide { bytes }
+            | Message::Used { bytes }
             | Message::Channels { bytes, .. }
             | Message::Unit { bytes, .. }
             | Message::Run { bytes, .. }

@@ -43,6 +43,7 @@
 //! | 38 | Unit | request, asked at, the parts |
 //! | 40 | Purge | the statement |
 //! | 41 | Decide | the step |
+//! | 42 | Used | { hash of a key, reads } |
 //! | 50 | Channels | request, the step |
 //! | 51 | Told | request, the answer |
 //! | 52 | Run | request, the commands |
@@ -352,6 +353,8 @@ pub enum Message<'a> {
     Purge { bytes: &'a [u8] },
     /// A step of deciding how the ring changes ([`crate::decide`]). For the shell, not for the coordinator.
     Decide { bytes: &'a [u8] },
+    /// Which keys that you lead were read at my place ([`crate::evict`]). For the shell, not for the coordinator.
+    Used { bytes: &'a [u8] },
     /// Which keys have changed at your place? Answered by [`Message::Changes`].
     AskChanges {
         /// By the clock of the sender, and named in the answer.
@@ -493,6 +496,7 @@ pub(crate) mod kind {
     pub(crate) const UNIT: u8 = 38;
     pub(crate) const PURGE: u8 = 40;
     pub(crate) const DECIDE: u8 = 41;
+    pub(crate) const USED: u8 = 42;
     pub(crate) const CHANNELS: u8 = 50;
     pub(crate) const TOLD: u8 = 51;
     pub(crate) const RUN: u8 = 52;

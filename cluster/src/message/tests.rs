@@ -194,6 +194,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         29 if *choice => Message::Decide { bytes: value },
         29 => Message::KeepHint { target: NodeId(*number), key, missed: version },
         30 if *choice => Message::Purge { bytes: value },
+        30 if number % 2 == 0 => Message::Used { bytes: value },
         30 => Message::Exchange { bytes: value },
         31 => {
             let body = Body::Siblings { base: version, set: &set };

@@ -153,8 +153,8 @@ pub enum Modify<'a> {
     },
     /// DEL, UNLINK: replies 1 if the key existed, else 0.
     Delete,
-    /// Deletes if no row of the key is newer than `version`: the end of RENAME. Replies 1 or 0; 0 also when the
-    /// key is gone.
+    /// Deletes if no row of the key is newer than `version`; of a large collection that is not in memory, no row that concerns all
+    /// of it. Replies 1 or 0; 0 also when the key is gone.
     DeleteIfVersion {
         /// [`Record::newest_version`] of the record the caller read.
         version: Version,
@@ -222,7 +222,9 @@ impl Modify<'_> {
     pub fn places(&self) -> Option<Vec<Place>> {
         match self {
             Modify::Run { commands } => elements::places(commands),
-            Modify::Set { get: false, .. } | Modify::Delete => Some(Vec::new()),
+            Modify::Set { get: false, .. } | Modify::Delete | Modify::DeleteIfVersion { .. } => {
+                Some(Vec::new())
+            }
             _ => None,
         }
     }

@@ -59,7 +59,7 @@ pub fn set(config: &ArcSwap<Config>, tls: &Tls, args: Args<'_>) -> Answer {
 
 /// `CONFIG RESETSTAT`.
 pub fn resetstat(cx: &Immediate<'_>) -> Reply {
-    cx.shared.metrics.reset(cx.node.control.load().sweep.swept);
+    cx.shared.metrics.reset(&cx.node.control.load());
     Reply::Ok
 }
 

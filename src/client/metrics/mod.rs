@@ -13,6 +13,7 @@ use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use gyre_cluster::control::Status;
 use parking_lot::Mutex;
 
 use crate::client::table::{self, Command};
@@ -62,6 +63,7 @@ struct Reset {
     commands: Vec<CommandStats>,
     totals: Totals,
     expired_keys: u64,
+    evicted_keys: u64,
 }
 
 /// What is known of one command.
@@ -235,9 +237,10 @@ impl Metrics {
         }
     }
 
-    /// Keys that expired and were swept since the last CONFIG RESETSTAT, if since the start there were `swept`.
-    pub fn expired_keys(&self, swept: u64) -> u64 {
-        swept.saturating_sub(self.reset.lock().expired_keys)
+    /// Keys that were swept, and that were evicted, since the last CONFIG RESETSTAT.
+    pub fn expired_and_evicted(&self, Status { sweep, eviction, .. }: &Status) -> (u64, u64) {
+        let reset = self.reset.lock();
+        (sweep.swept.saturating_sub(reset.expired_keys), eviction.evicted.saturating_sub(reset.evicted_keys))
     }
 
     /// Averages between now and the last call that was at least a second ago. `now_ms` is any clock that only grows.
@@ -259,12 +262,13 @@ impl Metrics {
         rates
     }
 
-    /// CONFIG RESETSTAT, when so many expired keys were `swept` since the start.
-    pub fn reset(&self, swept: u64) {
+    /// CONFIG RESETSTAT, while the control plane has this `status`.
+    pub fn reset(&self, status: &Status) {
         let mut reset = self.reset.lock();
         reset.commands = self.commands_since_start();
         reset.totals = self.totals_since_start();
-        reset.expired_keys = swept;
+        reset.expired_keys = status.sweep.swept;
+        reset.evicted_keys = status.eviction.evicted;
         self.errors.lock().clear();
     }
 
@@ -354,7 +358,7 @@ mod tests {
         let worker = metrics.worker(0);
         worker.record(command("get"), 10);
         metrics.count_error("WRONGTYPE Operation against …");
-        metrics.reset(0);
+        metrics.reset(&Status::default());
         assert!(metrics.commands().is_empty() && metrics.errors().is_empty());
         assert_eq!(metrics.totals(), Totals::default());
         worker.record(command("get"), 20);

@@ -284,6 +284,7 @@ fn is_for_control_plane(message: &Message<'_>) -> bool {
             | Message::Gossip { .. }
             | Message::Exchange { .. }
             | Message::Purge { .. }
+            | Message::Used { .. }
             | Message::AskChanges { .. }
             | Message::Changes { .. }
             | Message::Decide { .. }

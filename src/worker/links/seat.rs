@@ -71,7 +71,7 @@ pub(super) async fn is_known(node: &Arc<Node>, incarnation: u64) -> bool {
         return true;
     }
     let (idle, grace) =
-        (node.identity.idle_before(node.started_at), node.config.load().tombstone_grace_seconds);
+        (node.identity.idle_before(node.started_at), node.config.load().tombstone_grace_seconds());
     if idle > Duration::from_secs(grace) {
         node.give_up(&format!(
             "another process has been this node since its data directory was copied, {} h ago or more. The others have \

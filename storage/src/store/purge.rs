@@ -151,6 +151,16 @@ impl Store {
         Ok(())
     }
 
+    /// Removes a portion of the elements of `key` that are void, as its register has the version `base`. That needs no horizon: the register stays.
+    pub(super) fn remove_elements_until(&self, key: KeyRef<'_>, base: Version) -> Result<(), StorageError> {
+        let mut portion = 0..PORTION_ROWS;
+        let goes = |row: &Row<'_>| {
+            matches!(row.cell, Cell::Element { .. }) && row.version <= base && portion.next().is_some()
+        };
+        let find = |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, goes).map(drop);
+        self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch)).map(drop)
+    }
+
     /// Adds the deletion of the rows of `key` that are dead, or void, at `horizon` to `batch`. The key's rows are all finished.
     fn find_purgeable(
         &self,

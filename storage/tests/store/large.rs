@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use crate::common::{Disk, commit, contract, delete, read, set};
-use gyre_storage::{Cell, Extent, KeyRef, Kind, Patch, Place, Record, Row, Store, UnixMillis};
+use gyre_storage::{
+    Cell, Extent, KeyRef, Kind, Patch, Place, Record, Row, SlotSet, Store, UnixMillis, Weigh,
+};
 
 const KEY: &[u8] = b"large";
 /// Collections with more elements are large.
@@ -15,6 +17,7 @@ contract! {
     a_part_is_the_same_from_memory_and_from_disk,
     a_collection_that_is_written_all_the_time_comes_into_memory,
     a_long_string_that_hides_a_large_collection_is_whole,
+    a_collection_weighs_as_its_elements_until_it_is_deleted_and_they_go,
 }
 
 fn open(disk: &Disk) -> Store {
@@ -133,4 +136,19 @@ fn a_collection_that_is_written_all_the_time_comes_into_memory(disk: &Disk) {
     let warm = store.try_read(key).unwrap().unwrap();
     drop(store);
     assert_eq!(open(disk).read(key).unwrap(), warm);
+}
+
+fn a_collection_weighs_as_its_elements_until_it_is_deleted_and_they_go(disk: &Disk) {
+    let store = open(disk);
+    let all = Weigh { from: 0, keys: 9, now: UnixMillis(0), chosen: SlotSet::default(), with_samples: false };
+    let weights = [1, 2, 3, 4, 5, 6].map(|number| {
+        change(&store, number.into(), &[(place(Kind::Set, number), true)]);
+        store.weigh(&all).unwrap().bytes
+    });
+    let each = weights[1] - weights[0];
+    assert!(each > 0 && weights.windows(2).all(|two| two[1] - two[0] == each), "{weights:?}");
+    commit(&store, &[delete(KEY, 7)]);
+    assert_eq!(store.weigh(&all).unwrap().bytes, 0);
+    store.compact().unwrap();
+    assert_eq!(store.stats().engine.rows_estimated, 1, "the tombstone");
 }

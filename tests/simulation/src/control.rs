@@ -145,6 +145,7 @@ impl Node {
                     core.close(shell, now, tag, KeyRef::new(db, &key));
                 });
             }
+            Effect::Evict(_) => unreachable!("no simulated node has a limit"),
             Effect::Judged { peer, down } => {
                 env.suspicions += u64::from(down.is_some());
                 self.each_core(

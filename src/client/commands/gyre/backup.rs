@@ -119,7 +119,7 @@ fn remove(dir: &Path) {
 
 /// `GYRE FORGOTTEN`: in Unix milliseconds. A backup that is not newer may lack deletions whose records are gone here, or soon will be.
 pub fn forgotten(node: &Node) -> Reply {
-    let grace_ms = node.config.load().tombstone_grace_seconds.saturating_mul(1_000);
+    let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
     // The grace period may have been shorter once.
     let hidden = (0..SLOTS).map(|slot| node.store.purge_horizon(slot).hidden.millis());
     let horizon = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);

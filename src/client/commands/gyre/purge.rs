@@ -27,6 +27,6 @@ pub fn lines(node: &Node) -> [(&'static str, Reply); 4] {
         ("purge-horizon-seconds", horizon_seconds(node).map_or(Reply::Null, number)),
         ("purge-held-up-by", Reply::Array(status.held_up_by().iter().map(name).collect())),
         ("purged-keys", number(status.keys)),
-        ("tombstone-grace-seconds", number(node.config.load().tombstone_grace_seconds)),
+        ("tombstone-grace-seconds", number(node.config.load().tombstone_grace_seconds())),
     ]
 }

@@ -1,6 +1,6 @@
 //! `INFO`: what tools and drivers read about a server, in the fields of Redis 7.2, and Gyre's own section.
 //!
-//! Fields that count what does not exist here (replicas, forks, evictions, subscriptions) are 0.
+//! Fields that count what does not exist here (replicas, forks) are 0.
 
 pub mod process;
 pub mod sections;
@@ -156,6 +156,7 @@ fn clients(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
 /// `used_memory` is the resident set: it is what the machine lacks, caches and memtables included.
 fn memory(text: &mut Text, cx: &Immediate<'_>) {
     let (process, store) = (Process::read(), cx.node.store.stats());
+    let config = cx.node.config.load();
     text.section("Memory");
     text.size("used_memory", process.resident_bytes);
     text.size("used_memory_rss", process.resident_bytes);
@@ -167,7 +168,9 @@ fn memory(text: &mut Text, cx: &Immediate<'_>) {
     text.field("used_memory_block_cache", store.engine.block_cache_bytes);
     text.size("total_system_memory", process.machine_bytes);
     text.size("maxmemory", 0);
-    text.field("maxmemory_policy", "noeviction");
+    text.field("maxmemory_policy", config.maxmemory_policy.name());
+    text.size("max_data", config.max_data as u64);
+    text.size("used_data", cx.node.control.load().eviction.bytes);
     text.field("mem_fragmentation_ratio", "1.00");
     let scripts = cx.shared.scripts.count(cx.node.store.horizon(scripts::SCRIPTS_DB));
     text.field("number_of_cached_scripts", scripts);
@@ -206,8 +209,9 @@ fn stats(text: &mut Text, cx: &Immediate<'_>) {
     text.field("instantaneous_output_kbps", hundredths(rates.bytes_out, 1024));
     text.field("rejected_connections", cx.shared.clients.refused.load(Ordering::Relaxed));
     text.zeros(&["sync_full", "sync_partial_ok", "sync_partial_err"]);
-    text.field("expired_keys", metrics.expired_keys(cx.node.control.load().sweep.swept));
-    text.zeros(&["evicted_keys"]);
+    let (expired, evicted) = metrics.expired_and_evicted(&cx.node.control.load());
+    text.field("expired_keys", expired);
+    text.field("evicted_keys", evicted);
     text.field("keyspace_hits", totals.hits);
     text.field("keyspace_misses", totals.misses);
     let ByKind { channels, patterns, shards } = cx.shared.channels.lock().counts();

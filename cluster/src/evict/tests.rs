@@ -1,0 +1,141 @@
+//! An evictor with a store in memory.
+
+use std::ops::Range;
+
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SLOTS, Store, UnixMillis, Version};
+
+use super::*;
+
+/// Room for about 10,000 keys.
+const LIMIT_BYTES: u64 = 1_300_000;
+
+struct Node {
+    store: Store,
+    evictor: Evictor,
+    limit: Limit,
+    led: SlotSet,
+    ms: u64,
+}
+
+impl Node {
+    fn new(policy: &str) -> Node {
+        let policy = Policy::parse(policy).unwrap();
+        let limit = Limit { bytes: LIMIT_BYTES, policy, databases: 1, usage_bytes: 1 << 20 };
+        Node {
+            store: Store::in_memory(),
+            evictor: Evictor::default(),
+            limit,
+            led: (0..SLOTS).collect(),
+            ms: 1_000,
+        }
+    }
+
+    fn put(&mut self, key: KeyRef<'_>, expiry: Option<u64>, body: Body<'_>) {
+        self.ms += 1;
+        let (mut batch, version) = (self.store.batch(), Version { hlc: Hlc::from_millis(self.ms), node: 1 });
+        batch.push(&Row { key, cell: Cell::Register, version, expiry: expiry.map(UnixMillis), body });
+        self.store.commit(&mut batch).unwrap();
+    }
+
+    fn set(&mut self, keys: Range<u32>, expiry: Option<u64>) {
+        keys.for_each(|key| self.put(KeyRef::new(0, &key.to_le_bytes()), expiry, Body::Value(&[0; 100])));
+    }
+
+    /// How many are there.
+    fn get(&mut self, keys: Range<u32>) -> usize {
+        self.ms += 1_000;
+        let now = UnixMillis(self.ms);
+        self.store.usage().turn_on(now, self.limit.usage_bytes);
+        let read = |key: &u32| self.store.try_read(KeyRef::new(0, &key.to_le_bytes())).unwrap().unwrap();
+        keys.filter(|key| read(key).is_live(now)).count()
+    }
+
+    /// Until there is no step to take.
+    fn run(&mut self) -> EvictionStatus {
+        let now = Now { mono: MonoMicros(self.ms * 1_000), wall: UnixMillis(self.ms) };
+        for _ in 0..100 {
+            let step = self.evictor.step(now, self.limit, self.store.bytes_written(), || self.led.clone());
+            let Some(step) = step else { return self.evictor.status() };
+            for victim in self.evictor.weighed(now.mono, self.limit, self.store.weigh(&step).ok()) {
+                self.put(KeyRef::new(victim.db, &victim.key), None, Body::Tombstone);
+                self.evictor.evicted(1);
+            }
+        }
+        panic!("it never rests");
+    }
+}
+
+#[test]
+fn a_flood_is_cut_down_to_nine_tenths_and_no_further() {
+    for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
+        let mut node = Node::new(policy);
+        node.set(0..30_000, None);
+        let (status, left) = (node.run(), node.get(0..30_000));
+        assert!((8_800..9_200).contains(&left) && !status.is_overweight, "{policy}: {left} {status:?}");
+        assert_eq!(status.evicted, 30_000 - left as u64);
+    }
+}
+
+#[test]
+fn what_was_overwritten_or_has_expired_weighs_nothing() {
+    let mut node = Node::new("allkeys-lru");
+    node.set(10_000..20_000, Some(1));
+    for _ in 0..3 {
+        node.set(0..8_000, None);
+        assert_eq!(node.run().evicted, 0);
+    }
+}
+
+#[test]
+fn lru_keeps_what_was_read_last_and_lfu_what_was_read_most() {
+    let left = |policy| {
+        let mut node = Node::new(policy);
+        node.set(0..12_000, None);
+        for keys in [0..1_000, 0..1_000, 1_000..11_000, 11_000..12_000] {
+            node.get(keys);
+        }
+        node.run();
+        (node.get(0..1_000), node.get(11_000..12_000))
+    };
+    assert_eq!([left("allkeys-lru"), left("allkeys-lfu")], [(0, 1_000), (1_000, 1_000)]);
+}
+
+#[test]
+fn volatile_policies_spare_what_does_not_expire() {
+    let mut node = Node::new("volatile-ttl");
+    node.set(0..5_000, None);
+    node.set(5_000..7_000, Some(1 << 41));
+    node.set(7_000..12_000, Some(1 << 40));
+    assert!(node.run().evicted > 2_000);
+    assert_eq!(node.get(0..7_000), 7_000);
+    node.set(12_000..20_000, None);
+    node.run();
+    assert_eq!((node.get(0..5_000), node.get(5_000..12_000), node.get(12_000..20_000)), (5_000, 0, 8_000));
+    assert!(node.run().is_overweight);
+}
+
+#[test]
+fn without_eviction_a_node_is_full_until_keys_go_or_the_limit_does() {
+    let mut node = Node::new("noeviction");
+    node.set(0..9_800, None);
+    assert!(!node.run().is_overweight);
+    node.set(9_800..11_000, Some(50_000));
+    assert!(node.run().is_overweight);
+    node.ms = 50_000;
+    assert!(!node.run().is_overweight);
+    node.limit.bytes = 1;
+    assert!(node.run().is_overweight);
+    node.limit.bytes = 0;
+    assert_eq!(node.run(), EvictionStatus::default());
+}
+
+#[test]
+fn a_node_evicts_its_share_of_the_keys_of_clients() {
+    let mut node = Node::new("allkeys-lru");
+    node.led = (0..SLOTS).step_by(3).collect();
+    node.set(0..12_000, None);
+    node.limit.databases = 0;
+    assert_eq!(node.run().evicted, 0);
+    node.limit.databases = 1;
+    assert!((900..1_100).contains(&node.run().evicted));
+}

@@ -1,0 +1,84 @@
+//! A cache of a stated size.
+
+use std::ops::Range;
+
+use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
+
+/// About a kilobyte each.
+fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
+    let value = "v".repeat(1_000);
+    let lines: Vec<String> = keys.map(|key| command(key, &value)).collect();
+    for reply in lines.chunks(100).flat_map(|some| client.pipeline(some)) {
+        assert!(reply == Reply::ok() || reply == Reply::Integer(1), "{reply:?}");
+    }
+}
+
+fn existing(client: &mut Client, keys: Range<usize>) -> i64 {
+    let lines: Vec<String> = keys.map(|key| format!("EXISTS k:{key}")).collect();
+    client.pipeline(&lines).into_iter().map(Reply::integer).sum()
+}
+
+fn info(client: &mut Client, section: &str, name: &str) -> i64 {
+    client.info(section, name).parse().unwrap()
+}
+
+fn set_everywhere(clients: &mut [Client], setting: &str) {
+    for client in clients {
+        assert_eq!(client.run(&format!("CONFIG SET {setting}")), Reply::ok());
+    }
+}
+
+#[test]
+fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good() {
+    let mut cluster = Cluster::start_with(3, &["--max-data", "1gb", "--maxmemory-policy", "allkeys-lfu"]);
+    let mut clients = cluster.clients();
+    assert_eq!(clients[0].status("tombstone-grace-seconds"), "3600");
+    let script = clients[0].run("SCRIPT LOAD return(1)").text();
+    clients[0].run("CONSISTENCY ALL");
+    fill(&mut clients[0], 0..1_000, |key, value| format!("SET k:{key} {value}"));
+    fill(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
+    // The oldest, and only at this node.
+    clients[0].run("CONSISTENCY ONE");
+    (0..20).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
+    clients.pop();
+    cluster.nodes[2].kill();
+    cluster.wait_noticed(&[2]);
+    set_everywhere(&mut clients, "max-data 500kb maxmemory-policy volatile-lfu");
+    eventually_equals("nothing may go", &true, || {
+        (0..20).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
+        clients.iter_mut().all(|client| info(client, "memory", "used_data") > 2_000_000)
+    });
+    set_everywhere(&mut clients, "maxmemory-policy allkeys-lfu");
+    eventually_equals("the keys fit", &true, || clients[1].run("DBSIZE").integer() < 500);
+    set_everywhere(&mut clients, "max-data 0");
+    cluster.nodes[2].restart();
+    cluster.wait_formed();
+    let mut returned = cluster.client(2);
+    returned.run("CONSISTENCY ALL");
+    let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
+    let left = existing(&mut returned, 0..2_000);
+    assert!((150..500).contains(&left) && evicted > 1_000, "{left} {evicted}");
+    assert_eq!(existing(&mut returned, 0..100), 100);
+    assert_eq!(returned.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
+}
+
+#[test]
+fn where_no_key_may_go_writes_are_refused_until_some_are_deleted() {
+    let cluster =
+        Cluster::start_with(1, &["--maxmemory-policy", "volatile-lru", "--notify-keyspace-events", "Ee"]);
+    let (mut client, mut listener) = (cluster.client(0), cluster.client(0));
+    listener.run("SUBSCRIBE __keyevent@0__:evicted");
+    fill(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
+    client.run("SET brief value EX 3600");
+    assert!(client.run("CONFIG SET maxmemory 100kb").error().contains("max-data"));
+    client.run("CONFIG SET max-data 100kb");
+    assert_eq!(listener.receive().unwrap().array()[2], Reply::bulk("brief"));
+    let refusal = eventually("the node is full", || match client.run("SET more value") {
+        Reply::Error(text) => Ok(text),
+        other => Err(other),
+    });
+    assert!(refusal.contains("max-data"), "{refusal}");
+    cluster.nodes[0].wait_for_log("max-data is reached");
+    fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
+    eventually_equals("there is room", &Reply::ok(), || client.run("SET more value"));
+}
