@@ -117,17 +117,10 @@ class Gyre:
 
 
 class One(Gyre):
-    """One node that keeps each key once."""
+    """One node that keeps each key once, with as many workers as it takes by itself."""
 
     name, title = "one", "Gyre, 1 node, RF 1"
-    flags = ("--replication-factor", "1")
-
-
-class OneWorker(One):
-    """The same with one worker thread, as redis-server has one."""
-
-    name, title = "one-w1", "Gyre, 1 node, RF 1, 1 worker"
-    flags = (*One.flags, "--workers", "1")
+    flags = ("--replication-factor", "1", "--workers", "0")
 
 
 class Secure(One):
@@ -173,14 +166,7 @@ class Three(Gyre):
     flags = ("--workers", "1")
 
 
-class ThreeAllCores(Three):
-    """The same with a worker for each core in each node."""
-
-    name, title = "three-wn", "Gyre, 3 nodes, RF 3, QUORUM, all workers"
-    flags = ()
-
-
-SYSTEMS = {system.name: system for system in (Redis, Valkey, One, OneWorker, Secure, Small, Large, Three, ThreeAllCores)}
+SYSTEMS = {system.name: system for system in (Redis, Valkey, One, Secure, Small, Large, Three)}
 REFERENCES = ("redis", "valkey") if shutil.which("micromamba") or shutil.which("valkey-server") else ("redis",)
 DEFAULT_SYSTEMS = (*REFERENCES, "one", "tls", "small", "large", "three")
 

@@ -133,6 +133,8 @@ class GyreCluster(Servers):
         command += ["--port", str(self.ports[index]), "--peer-port", str(self.peer_ports[index])]
         # The clients, and whatever else runs, share the machine: a node that hesitates is no frozen one.
         command += ["--seeds", seeds, "--stall-timeout-ms", "10000", *self.extra]
+        # What goes from one worker to another is to be tried on a small machine, too.
+        command += [] if "--workers" in self.extra else ["--workers", "2"]
         self.processes[index] = Process(command, os.path.join(self.directory, f"node{index}.log"))
 
     def add(self):

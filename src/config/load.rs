@@ -59,11 +59,16 @@ impl Config {
             }
         }
         if config.workers == 0 {
-            config.workers = std::thread::available_parallelism().map_or(1, usize::from);
+            config.workers = workers_default();
         }
         rules::check(&config)?;
         Ok(config)
     }
+}
+
+/// One core is left free: a worker that shares its own with a flush keeps all its clients waiting for a slice of time.
+pub(super) fn workers_default() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
 
 /// Sets one setting from text.
@@ -244,8 +249,8 @@ mod tests {
         };
         let (memtable, block_cache, row_cache) = sizes(&[("memory", "512mb")]);
         let double = sizes(&[("memory", "1gb")]);
-        assert_eq!((double.0, double.1), (2 * memtable, 2 * block_cache));
-        assert!(double.2.abs_diff(2 * row_cache) < 1 << 10);
+        assert_eq!(double.0, 2 * memtable);
+        assert!(double.1.abs_diff(2 * block_cache) + double.2.abs_diff(2 * row_cache) < 1 << 10);
         // Whatever comes first.
         let given = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
         assert_eq!(given, (memtable, block_cache, 7 << 20));

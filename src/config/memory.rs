@@ -42,8 +42,8 @@ impl Config {
         self.memory = memory;
         self.memtable_size = (memory / MEMTABLE_PART).min(MEMTABLE_MAX);
         let caches = memory - MEMTABLES * self.memtable_size;
-        self.block_cache_size = caches / 2;
-        self.row_cache_size = caches / 2 / (1 + KEYS_PART) * KEYS_PART;
+        self.block_cache_size = caches / 3;
+        self.row_cache_size = caches / 3 * 2 / (1 + KEYS_PART) * KEYS_PART;
     }
 
     /// What it may take to know which keys are read, if they are evicted by that. It comes on top.

@@ -59,7 +59,8 @@ impl Config {
                 parts.set_memory(self.memory);
                 is_as_in(&parts)
             }
-            "workers" => std::thread::available_parallelism().is_ok_and(|cores| cores.get() == self.workers),
+            "workers" => self.workers == super::load::workers_default(),
+            "tombstone-grace" => self.tombstone_grace_seconds.is_none(),
             _ => is_as_in(&Config::default()),
         }
     }

@@ -39,7 +39,7 @@ impl Setting {
     /// What its default follows from, if it is no fixed value.
     pub fn default_rule(&self) -> Option<&'static str> {
         match self.name {
-            "workers" => Some("one for each core"),
+            "workers" => Some("one less than there are cores"),
             "tombstone-grace" => Some("72 hours; 1 if all keys may be evicted"),
             "peer-port" => Some("port + 10000"),
             "memory" => Some("half of what the machine or the container has"),
@@ -154,8 +154,8 @@ pub static SETTINGS: &[Setting] = &[
         show_flag, yes_no),
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" runtime, "Client connections at most", maxclients, show,
         |text| whole(text, 1, 1_000_000)),
-    plain!("workers" "N" "a number from 0 (one for each core) to 1024" start,
-        "Worker threads; 0 is one for each core", workers, show, |text| whole(text, 0, 1024)),
+    plain!("workers" "N" "a number from 0 (one less than there are cores) to 1024" start,
+        "Worker threads; 0 is one less than there are cores", workers, show, |text| whole(text, 0, 1024)),
     plain!("databases" "N" "a number from 1 to 254" start, "Databases of SELECT", databases, show,
         |text| whole(text, 1, 254)),
     plain!("appendfsync" "POLICY" "always, everysec or no" start,

@@ -488,7 +488,9 @@ mod tests {
         for setting in SETTINGS {
             assert!(help.contains(&format!("--{} ", setting.name)), "{}", setting.name);
         }
-        assert!(help.contains("[default: 256mb]") && help.contains("[default: one for each core]"));
+        assert!(
+            help.contains("[default: 256mb]") && help.contains("[default: one less than there are cores]")
+        );
     }
 
     #[test]
