@@ -62,6 +62,8 @@ pub struct Worker {
     /// Wakes the task that lets time pass for the coordinator, if it sleeps beyond the next deadline.
     ticker: Notify,
     ticks_at: Cell<MonoMicros>,
+    /// How long one of the last reads from the disk took.
+    read_took: Cell<Duration>,
     /// Members to which it keeps a link.
     dialled: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
@@ -108,6 +110,7 @@ impl Worker {
             turn_is_due: Cell::new(false),
             ticker: Notify::new(),
             ticks_at: Cell::new(MonoMicros(u64::MAX)),
+            read_took: Cell::new(Duration::MAX),
             dialled: RefCell::default(),
             control_plane: OnceCell::new(),
             is_told_to_end: Cell::new(false),

@@ -18,6 +18,8 @@ use crate::worker::{Turn, Worker, long, storekeeping};
 const ROUNDS_MAX: usize = 64;
 /// How often a read that waits for a transaction looks whether that has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// One thread is given as many reads as take so long.
+const READS_TOGETHER_FOR: Duration = Duration::from_micros(300);
 
 impl Worker {
     /// Ends turns for ever.
@@ -127,9 +129,9 @@ impl Worker {
         for read in reads_for_later {
             tokio::task::spawn_local(read_when_there_is_room(Rc::clone(self), read));
         }
-        // One task for each thread that may wait, not for each read: that would cost many times what the read does if the
-        // system has the file in memory.
-        let together = reads.len().div_ceil(DISK_THREADS_MAX);
+        // To wake a thread costs more than a read does if the system has the file in memory. If it has not, reads wait side by side.
+        let quick = usize::try_from(READS_TOGETHER_FOR.as_micros() / self.read_took.get().as_micros().max(1));
+        let together = reads.len().div_ceil(DISK_THREADS_MAX).max(quick.unwrap_or(1));
         let mut reads = reads.into_iter();
         while reads.len() > 0 {
             let reads = reads.by_ref().take(together).collect();
@@ -226,7 +228,12 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
         let found = store.read_ready(read.key.key(), !wants_versions(read.ticket));
         (read, noted(found, "read from disk"))
     };
-    let found: Vec<_> = blocking(move || reads.into_iter().map(read).collect()).await;
+    let (found, took) = blocking(move || {
+        let begun = Instant::now();
+        (reads.into_iter().map(read).collect::<Vec<_>>(), begun.elapsed())
+    })
+    .await;
+    worker.read_took.set(took / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
     worker.step(|turn| {
         for (read, found) in found {
             match found {

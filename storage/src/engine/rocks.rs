@@ -42,7 +42,8 @@ const NO_SPACE: [&str; 2] = ["No space left on device", "Writer has previous err
 /// The engine on a RocksDB database.
 pub(crate) struct Rocks {
     // Before the database, so that they are dropped first.
-    kept: KeptIterators,
+    in_memory: KeptIterators,
+    on_disk: KeptIterators,
     /// Held for writing while it is opened anew; `None` if that has failed.
     open: RwLock<Option<Arc<DB>>>,
     /// It could not write, or could not be opened for writing: it takes nothing until it is opened anew.
@@ -89,7 +90,8 @@ impl Rocks {
         let mut to_disk = WriteOptions::default();
         to_disk.set_sync(true);
         Rocks {
-            kept: KeptIterators::new(),
+            in_memory: KeptIterators::new(Tier::Memory),
+            on_disk: KeptIterators::new(Tier::Disk),
             open: RwLock::new(Some(Arc::new(db))),
             is_shut: AtomicBool::new(is_shut),
             is_unsynced: AtomicBool::default(),
@@ -107,7 +109,8 @@ impl Rocks {
     }
 
     fn close(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
-        self.kept.close();
+        self.in_memory.close();
+        self.on_disk.close();
         **open = None;
     }
 
@@ -228,13 +231,12 @@ impl Engine for Rocks {
 
     fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<Walk, StorageError> {
         let db = self.database()?;
-        if tier == Tier::Memory {
-            return self.kept.with(&db, |iterator| self.walk_prefix(iterator, key, visit));
+        let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key, visit);
+        match tier {
+            Tier::Memory => self.in_memory.with(&db, walk),
+            Tier::Disk => self.on_disk.with(&db, walk),
+            Tier::Past => walk(&mut db.raw_iterator_opt(kept::options(tier))),
         }
-        let mut options = ReadOptions::default();
-        options.set_prefix_same_as_start(true);
-        options.fill_cache(tier == Tier::Disk);
-        self.walk_prefix(&mut db.raw_iterator_opt(options), key, visit)
     }
 
     fn walk_range(
@@ -291,7 +293,8 @@ impl Engine for Rocks {
     }
 
     fn release(&self) {
-        self.kept.release();
+        self.in_memory.release();
+        self.on_disk.release();
     }
 
     /// Batches name families by number; RocksDB numbers them in the order of their creation,

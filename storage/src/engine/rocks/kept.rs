@@ -1,8 +1,7 @@
 //! Iterators that are kept between reads.
 //!
 //! Making an iterator allocates one for each memtable and file, 2 to 3 µs; bringing one up to date that nobody has
-//! flushed or compacted under is a tenth of it. Reads that memory can answer are the hot ones (the first touch of an
-//! absent key, above all), so each thread that makes them keeps an iterator.
+//! flushed or compacted under is a tenth of it. So threads that read keys keep an iterator.
 //!
 //! A kept iterator holds on to the memtables and files of its version of the database: [`KeptIterators::release`],
 //! called now and then, lets go of those that nobody has used since the last time.
@@ -15,6 +14,7 @@ use parking_lot::Mutex;
 use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier};
 use self_cell::self_cell;
 
+use crate::engine::Tier;
 use crate::error::StorageError;
 
 /// Threads that find a place of their own; more share places, and make an iterator when theirs is in use.
@@ -36,9 +36,10 @@ struct Place {
     is_used: bool,
 }
 
-/// One iterator for each reading thread, over what memory holds of the rows of one key prefix.
+/// One iterator for each reading thread, over the rows of one key prefix.
 pub(super) struct KeptIterators {
     places: [Mutex<Place>; PLACES],
+    tier: Tier,
 }
 
 thread_local! {
@@ -48,8 +49,8 @@ thread_local! {
 static NEXT_PLACE: AtomicUsize = AtomicUsize::new(0);
 
 impl KeptIterators {
-    pub(super) fn new() -> KeptIterators {
-        KeptIterators { places: Default::default() }
+    pub(super) fn new(tier: Tier) -> KeptIterators {
+        KeptIterators { places: Default::default(), tier }
     }
 
     /// Lends `work` an iterator that sees every write finished before.
@@ -64,17 +65,17 @@ impl KeptIterators {
             place
         });
         let Some(mut place) = self.places.get(place).and_then(Mutex::try_lock) else {
-            return work(&mut db.raw_iterator_opt(options()));
+            return work(&mut db.raw_iterator_opt(options(self.tier)));
         };
         place.is_used = true;
         // A database that is only read knows no refreshing.
         let refreshed = place.kept.take().and_then(|mut kept| {
             kept.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(kept)
         });
-        let mut kept =
-            refreshed.unwrap_or_else(|| Kept::new(Arc::clone(db), |db| db.raw_iterator_opt(options())));
+        let mut kept = refreshed
+            .unwrap_or_else(|| Kept::new(Arc::clone(db), |db| db.raw_iterator_opt(options(self.tier))));
         let result = kept.with_dependent_mut(|_, iterator| work(iterator));
-        place.kept = Some(kept);
+        place.kept = result.is_ok().then_some(kept);
         result
     }
 
@@ -87,8 +88,7 @@ impl KeptIterators {
 
     /// Drops the iterators that were not used since the last call.
     pub(super) fn release(&self) {
-        for place in &self.places {
-            let mut place = place.lock();
+        for mut place in self.places.iter().filter_map(Mutex::try_lock) {
             if !std::mem::take(&mut place.is_used) {
                 place.kept = None;
             }
@@ -96,9 +96,11 @@ impl KeptIterators {
     }
 }
 
-fn options() -> ReadOptions {
+/// How the rows of one key are read.
+pub(super) fn options(tier: Tier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);
-    options.set_read_tier(ReadTier::BlockCache);
+    options.set_read_tier(if tier == Tier::Memory { ReadTier::BlockCache } else { ReadTier::All });
+    options.fill_cache(tier != Tier::Past);
     options
 }
