@@ -110,7 +110,9 @@ fn hvals(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
 /// `HGETALL key`.
 fn hgetall(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
-    Ok(Answer::Map(key.iter(KIND, 0).flat_map(|field| [name(field), value(field)]).collect()))
+    let mut all = Vec::with_capacity(2 * key.len(KIND));
+    key.iter(KIND, 0).for_each(|field| all.extend([name(field), value(field)]));
+    Ok(Answer::Map(all))
 }
 
 fn name(field: &Element) -> Answer {

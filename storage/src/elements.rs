@@ -482,7 +482,7 @@ impl Elements {
 
     /// The living element at `place`.
     pub fn get(&self, place: Place) -> Option<&Element> {
-        self.living.get(&place)
+        (self.len(place.kind) > 0).then(|| self.living.get(&place))?
     }
 
     /// The element of `kind` that has `rank` others before it, by place.

@@ -113,14 +113,15 @@ pub fn reply(answer: Said) -> Reply {
         Said::Decimal(digits) => Reply::Decimal(digits),
         Said::Array(items) => Reply::Array(many(items)),
         Said::Set(items) => Reply::Set(many(items)),
-        Said::Map(items) => Reply::Map(pairs(many(items))),
-        Said::Pairs(items) => Reply::Pairs(pairs(many(items))),
+        Said::Map(items) => Reply::Map(pairs(items)),
+        Said::Pairs(items) => Reply::Pairs(pairs(items)),
     }
 }
 
-fn pairs(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
-    let mut items = items.into_iter();
-    std::iter::from_fn(|| Some((items.next()?, items.next()?))).collect()
+fn pairs(items: Vec<Said>) -> Vec<(Reply, Reply)> {
+    let (mut pairs, mut items) = (Vec::with_capacity(items.len() / 2), items.into_iter().map(reply));
+    pairs.extend(std::iter::from_fn(|| Some((items.next()?, items.next()?))));
+    pairs
 }
 
 /// A command that reads several keys, and may put what comes out in the place of another.
