@@ -113,9 +113,10 @@ jobs-long: build ## the same with 10,000 jobs each, then while nodes are killed
 commands: build ## write docs/compatibility.md: which commands of Redis there are
 	python3 compat/commands.py --binary $(GYRE)
 
-bench: build ## side by side with redis-server: a table, JSON and a plot
+bench: build ## side by side with redis-server and Valkey: tables, JSON and a plot
 	python3 benches/side_by_side.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE)
+	python3 benches/tails.py --binary $(GYRE)
 
 package: build ## a .deb, a tarball, and what a container image is built from, in target/package
 	packaging/build.sh $(GYRE) $(TARGET)/package

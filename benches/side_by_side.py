@@ -120,7 +120,7 @@ def arguments():
     parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
     parser.add_argument("--old", help="another gyre binary, measured beside it")
     parser.add_argument("--rounds", type=int, default=9, help="rounds (default: %(default)s)")
-    parser.add_argument("--requests", type=int, default=200_000, help="requests a test; four times as many with a pipeline")
+    parser.add_argument("--requests", type=int, default=50_000, help="requests a test; four times as many with a pipeline")
     parser.add_argument("--keys", type=int, default=1_000_000, help="key space, loaded before (default: %(default)s)")
     parser.add_argument("--quick", action="store_true", help="2 rounds, 20,000 requests, 50,000 keys: does it run at all?")
     tests = [variant for test in TESTS for variant in ([test, test + ON_ONE] if test in SPREAD else [test])]

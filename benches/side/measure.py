@@ -60,16 +60,16 @@ def wait_idle(pids):
 
 # Redis-benchmark's own tests of LRANGE push as often as they read before, and so make another list each time.
 RANGES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 599}
-# Their replies have hundreds of elements.
-RANGE_REQUESTS_SHARE = 10
+# Where a request does the work of many there are fewer.
+WEIGHTS = dict.fromkeys(RANGES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
 
 
 def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
     """Runs one test of redis-benchmark; answers its figures and the servers' costs. `keys` is 0 for a single one."""
     name = test.split()[0]
+    requests //= WEIGHTS.get(name, 1)
     if name in ycsb.WORKLOADS:
         return mixed(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
-    requests //= RANGE_REQUESTS_SHARE if name in RANGES else 1
     what = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
     return benchmark(port, pids, requests, keys, [*flags, "-d", str(value_bytes), "-P", str(pipeline), *what])
 
