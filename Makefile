@@ -11,6 +11,7 @@ SHELL := /bin/bash
 
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 GYRE := $(abspath $(TARGET)/release/gyre)
+STATIC := $(abspath $(TARGET)/static/gyre)
 # What needs no RocksDB.
 PURE := -p gyre-protocol -p gyre-storage -p gyre-collections -p gyre-cluster
 # A simulation draws the number of nodes from its seed unless it is given one.
@@ -26,7 +27,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing redis-suite jobs jobs-long commands bench package package-check clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -118,11 +119,14 @@ bench: build ## side by side with redis-server and Valkey: tables, JSON and a pl
 	python3 benches/frameworks.py --binary $(GYRE)
 	python3 benches/tails.py --binary $(GYRE)
 
-package: build ## a .deb, a tarball, and what a container image is built from, in target/package
-	packaging/build.sh $(GYRE) $(TARGET)/package
+static: build ## the server once more, needing no libraries, in target/static
+	$(WITH_ROCKSDB) packaging/static.sh $(STATIC)
 
-package-check: build ## install, upgrade and remove them in a Debian that is thrown away (needs root)
-	packaging/check.sh $(GYRE) $(TARGET)/package-check
+package: static ## a .deb, a tarball, and what a container image is built from, in target/package
+	packaging/build.sh $(GYRE) $(STATIC) $(TARGET)/package
+
+package-check: static ## install, upgrade and remove them in a Debian that is thrown away (needs root)
+	packaging/check.sh $(GYRE) $(STATIC) $(TARGET)/package-check
 
 clean:
 	cargo clean

@@ -1,4 +1,4 @@
-# `make package` puts this file beside root.tar: gyre and its libraries, no shell.
+# `make package` puts this file beside root.tar: a static gyre, no shell.
 #   docker build -t gyre target/package/container
 FROM scratch
 ADD root.tar /

@@ -69,7 +69,10 @@ tar -xf image.tar -C image
 mount --rbind /dev image/dev
 GYRE_DIR=/data unshare --pid --fork --mount-proc --root image --setuid 65532 --setgid 65532 /usr/bin/gyre server &
 answers OK set other value
-chroot image gyre status
+answers 7 eval 'pcall(error) return 7' 0
+echo '127.0.0.1 node' >image/etc/hosts
+echo 'hosts: elsewhere' >image/etc/nsswitch.conf
+chroot image gyre status --host node
 gyre restore backups
 answers value get key
 read -r node <<<"$(cat "/proc/$!/task/$!/children")"

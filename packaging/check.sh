@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Packs a gyre binary, and tries the packages in a Debian that is booted for that and thrown away. Needs root.
+# Packs gyre, and tries the packages in a Debian that is booted for that and thrown away. Needs root.
 #
-#   packaging/check.sh BINARY CACHE_DIRECTORY
+#   packaging/check.sh BINARY STATIC_BINARY CACHE_DIRECTORY
 set -euo pipefail
-[ $# = 2 ] && [ "$(id -u)" = 0 ] || { echo "usage, as root: $0 BINARY CACHE_DIRECTORY" >&2; exit 2; }
-mkdir -p "$2"
-binary=$1 cache=$(realpath "$2") here=$(dirname "$(realpath "$0")")
+[ $# = 3 ] && [ "$(id -u)" = 0 ] || { echo "usage, as root: $0 BINARY STATIC_BINARY CACHE_DIRECTORY" >&2; exit 2; }
+mkdir -p "$3"
+binary=$1 static=$2 cache=$(realpath "$3") here=$(dirname "$(realpath "$0")")
 work=$(mktemp -d)
 trap 'rm -rf --one-file-system "$work"' EXIT
 
@@ -13,7 +13,7 @@ if ! hash debootstrap systemd-nspawn buildah 2>/dev/null; then
   apt-get update -qq
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap systemd-container buildah
 fi
-# The release of this machine: the binary needs its libraries.
+# The release of this machine: the .deb needs its libraries.
 release=$(. /etc/os-release && echo "$VERSION_CODENAME")
 if [ ! -d "$cache/$release" ]; then
   debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work/new" >/dev/null
@@ -27,8 +27,8 @@ fi
 
 cp -a "$cache/$release" "$work/root"
 check=$work/root/check
-"$here/build.sh" "$binary" "$check" 1 >/dev/null
-"$here/build.sh" "$binary" "$check" 2 >/dev/null
+"$here/build.sh" "$binary" "$static" "$check" 1 >/dev/null
+"$here/build.sh" "$binary" "$static" "$check" 2 >/dev/null
 buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs \
   build --quiet --format docker --isolation chroot --output "type=tar,dest=$check/image.tar" "$check/container"
 cp "$here/check-inside.sh" "$check"
