@@ -211,8 +211,32 @@ fn damage_in_a_backup_is_found() {
     fs::write(table, &bytes).unwrap();
     assert_refused(gyre(&cluster, "restore", dir.path()), "damaged");
     assert_refused(gyre(&cluster, "backup", dir.path()), "damaged");
+    assert!(!dir.path().join(".part").exists());
     fs::write(table, &bytes[..100]).unwrap();
     assert_refused(gyre(&cluster, "restore", dir.path()), "not as long");
+}
+
+#[test]
+fn damage_that_looks_like_the_end_of_a_log_is_found() {
+    let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run(&mut cluster.client(0), "SET key value");
+    let table = tables(&back_up(&cluster, dir.path())).remove(0);
+    let log = table.with_file_name(fs::read_to_string(table.with_file_name("CURRENT")).unwrap().trim());
+    let mut bytes = fs::read(&log).unwrap();
+    // A record has a sum of four bytes, a length of two, and a kind. The last is made longer than the file.
+    let next = |at: &usize| {
+        let end = at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
+        (end < bytes.len()).then_some(end)
+    };
+    let last = std::iter::successors(Some(0), next).last().unwrap();
+    bytes[last + 5] ^= 0x20;
+    fs::write(&log, bytes).unwrap();
+    assert_refused(gyre(&cluster, "restore", dir.path()), "damaged");
+}
+
+#[test]
+fn a_url_is_not_taken_for_a_directory() {
+    assert_refused(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not to a URL");
 }
 
 #[test]

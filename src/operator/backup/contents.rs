@@ -91,6 +91,10 @@ impl Reader {
                 return Err(at(&path)(io::Error::other("it is not as long as it was")));
             }
         }
+        let noted = backup.manifest.get("sums").and_then(|sums| sums.get(field(node, "id")));
+        if *noted.ok_or(BackupError::Malformed { name: "sums" })? != backup.sum(node)? {
+            return Err(at(&path)(io::Error::other("a file is damaged: the sum is not what it was")));
+        }
         let checkpoint =
             Checkpoint::open(&path).map_err(|error| BackupError::Store { path: path.clone(), error })?;
         Ok(Reader { id: field(node, "id"), path, checkpoint, page: Vec::new(), next: Some(0) })

@@ -1,7 +1,7 @@
 //! `gyre backup` and `gyre restore`: checkpoints of all nodes come here, and their rows go back (`docs/decisions/backups.md`).
 //!
 //! ```text
-//! DIR/TIME/backup.json      the ring, up to when deletions are known, each node's files
+//! DIR/TIME/backup.json      the ring, up to when deletions are known, each node's files and their sum
 //! DIR/TIME/NODE/store/      its checkpoint; files that the backup before has, too, are hard links
 //! DIR/.part/                the one that is being taken
 //! ```
@@ -15,6 +15,7 @@ use std::{fs, io};
 
 use gyre_storage::{Slot, StorageError};
 use serde_json::Value as Json;
+use sha2::{Digest, Sha256};
 
 pub use restore::restore;
 pub use take::take;
@@ -26,6 +27,8 @@ use crate::control::rejoin::STORE;
 
 const MANIFEST: &str = "backup.json";
 const PART: &str = ".part";
+/// How the names of tables end.
+const TABLE: &str = ".sst";
 
 /// Why there is no backup, or it is not restored.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +43,8 @@ pub enum BackupError {
     Store { path: PathBuf, error: StorageError },
     #[error("{}: there is no backup there", dir.display())]
     NoBackup { dir: PathBuf },
+    #[error("{}: a backup goes into a directory, not to a URL", dir.display())]
+    Url { dir: PathBuf },
     #[error("{}: another backup is being taken there", dir.display())]
     Busy { dir: PathBuf },
     #[error("the description of the backup has no valid `{name}`")]
@@ -93,6 +98,26 @@ impl Backup {
     /// Where the files of `node` are.
     fn store(&self, node: &Json) -> Result<PathBuf, BackupError> {
         Ok(self.dir.join(file_name(node, "id")?).join(STORE))
+    }
+
+    /// SHA-256 of those files of `node` that are no tables. RocksDB takes some damage in them for their end, and shows older data.
+    fn sum(&self, node: &Json) -> Result<Json, BackupError> {
+        let mut sum = Sha256::new();
+        for file in list(node, "files").iter().filter(|file| !field(file, "name").ends_with(TABLE)) {
+            let path = self.store(node)?.join(file_name(file, "name")?);
+            sum.update(fs::read(&path).map_err(at(&path))?);
+        }
+        Ok(Json::String(sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
+    }
+
+    /// Notes the sums in the manifest, by node.
+    fn seal(&mut self) -> Result<(), BackupError> {
+        let sums = self.nodes().iter().map(|node| Ok((field(node, "id"), self.sum(node)?)));
+        let sums = Json::Object(sums.collect::<Result<_, BackupError>>()?);
+        if let Json::Object(fields) = &mut self.manifest {
+            fields.insert("sums".into(), sums);
+        }
+        Ok(())
     }
 }
 

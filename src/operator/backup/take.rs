@@ -11,7 +11,7 @@ use indicatif::{HumanBytes, HumanCount, ProgressBar};
 use redis::Connection;
 use serde_json::Value as Json;
 
-use super::{Backup, BackupError, MANIFEST, PART, at, down, file_name, list, number};
+use super::{Backup, BackupError, MANIFEST, PART, TABLE, at, down, file_name, list, number};
 use crate::operator::import::{bar, sink};
 use crate::operator::status::{Target, field, json};
 
@@ -21,8 +21,16 @@ const NAME: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
 /// Adds a backup of the cluster to those in `dir`. It has its name only once it is whole, and was read through.
 pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
-    let (began, whole) = (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME).to_string()));
+    if dir.to_string_lossy().contains("://") {
+        return Err(BackupError::Url { dir: dir.to_path_buf() });
+    }
     let _lock = lock(dir)?;
+    // What is left of a failure may fill the disk. If it cannot be removed, the next backup says so.
+    take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PART))))
+}
+
+fn take_locked(target: &Target, dir: &Path) -> Result<(), BackupError> {
+    let (began, whole) = (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME).to_string()));
     let part = dir.join(PART);
     if part.exists() {
         fs::remove_dir_all(&part).map_err(at(&part))?;
@@ -30,7 +38,7 @@ pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
     // It holds all keys, whoever may read them.
     DirBuilder::new().mode(0o700).create(&part).map_err(at(&part))?;
     let (mut sources, manifest) = begin(target)?;
-    let (last, backup) = (Backup::newest(dir)?, Backup { dir: part, manifest });
+    let (last, mut backup) = (Backup::newest(dir)?, Backup { dir: part, manifest });
     let files = backup.nodes().iter().flat_map(|node| list(node, "files"));
     let bytes = files.map(|file| number(file, "bytes")).sum::<Result<u64, _>>()?;
     let bar = bar(bytes, TEMPLATE);
@@ -38,6 +46,7 @@ pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
         at_once(&mut sources, |source| source.copy(&backup, last.as_ref(), &bar))?.iter().sum();
     bar.finish_and_clear();
     drop(sources);
+    backup.seal()?;
     let keys = backup.each_key(|_, _, _| Ok(()))?;
     let path = backup.dir.join(MANIFEST);
     fs::write(&path, backup.manifest.to_string()).map_err(at(&path))?;
@@ -115,7 +124,7 @@ impl Source {
             let (name, bytes) = (file_name(file, "name")?, number(file, "bytes")?);
             let to = store.join(&name);
             // Only tables never change. Some file systems have no links.
-            let known = before.as_ref().filter(|(_, files)| name.ends_with(".sst") && files.contains(file));
+            let known = before.as_ref().filter(|(_, files)| name.ends_with(TABLE) && files.contains(file));
             if known.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
                 self.fetch(&name, bytes, &to)?;
                 fetched += bytes;
