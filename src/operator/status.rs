@@ -151,6 +151,8 @@ fn explain(error: &str) -> String {
     let hint = match error {
         error if error.contains("NOAUTH") => "this node asks for a password: --password, or REDISCLI_AUTH",
         error if error.contains("WRONGPASS") => "the password is wrong",
+        error if error.contains("Resource temporarily unavailable") => "it does not answer in time",
+        error if error.contains("InvalidContentType") => "that port does not speak TLS",
         error if error.contains("unexpected end of file") => {
             "the other end closed the connection; is that a port for clients, and not for peers?"
         }
@@ -394,6 +396,8 @@ mod tests {
     fn errors_that_have_a_known_remedy_name_it() {
         assert!(explain("\"NOAUTH\": HELLO must be called with …").contains("--password"));
         assert!(explain("unexpected end of file").contains("for peers"));
+        assert!(explain("Resource temporarily unavailable (os error 11)").contains("in time"));
+        assert!(explain("received corrupt message of type InvalidContentType").contains("TLS"));
         assert_eq!(explain("Connection refused"), "Connection refused");
     }
 
