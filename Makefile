@@ -21,13 +21,15 @@ PORT ?= 6379
 SEEDS ?= 1000
 # Through how many of three nodes each client goes.
 ENTRIES ?= 1
+# The last release.
+RELEASED ?= 1.0.0
 
 # RocksDB is compiled in a package graph of its own (see scripts/rocksdb/Cargo.toml); everything else links it.
 WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1;
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing redis-suite jobs jobs-long commands bench static package package-check clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -48,7 +50,7 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test seeing package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test seeing upgrade package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
 	$(BLACKBOX) --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
@@ -100,6 +102,9 @@ compat: build ## the same replies as redis-server; existing Redis clients agains
 seeing: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus
 	scripts/install-deps.sh chromium:chromium promtool:prometheus
 	python3 compat/seeing.py --binary $(GYRE)
+
+upgrade: build ## from the last release to this build, node after node, under load (RELEASED=version for another)
+	old="$$(scripts/released.sh $(RELEASED))"; python3 compat/upgrade.py --old "$$old" --binary $(GYRE)
 
 redis-suite: build ## all of Redis's own tests that Gyre is asked, against a three-node cluster (see docs/redis-suite.md)
 	python3 compat/suite.py --binary $(GYRE)
