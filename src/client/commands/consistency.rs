@@ -3,7 +3,7 @@
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::words::{is, refusal, shown};
+use crate::client::commands::words::{is, level};
 use crate::client::commands::{Answer, CommandError};
 use crate::client::settings::{Levels, SessionSettings};
 
@@ -85,16 +85,6 @@ fn parse(args: Args<'_>) -> Result<Chosen, CommandError> {
         }
     }
     if read || write { Err(CommandError::SYNTAX) } else { Ok(chosen) }
-}
-
-/// The level that `name` names, in any case.
-pub fn level(name: &[u8]) -> Result<Consistency, CommandError> {
-    [Consistency::One, Consistency::Quorum, Consistency::All]
-        .into_iter()
-        .find(|level| is(name, level.name()))
-        .ok_or_else(|| {
-            refusal(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", shown(name)))
-        })
 }
 
 #[cfg(test)]

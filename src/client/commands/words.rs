@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use gyre_cluster::level::Consistency;
 use gyre_protocol::Reply;
 
 use crate::client::commands::CommandError;
@@ -21,6 +22,16 @@ pub fn one_of(argument: &[u8], yes: &str, no: &str) -> Result<bool, CommandError
         () if is(argument, no) => Ok(false),
         () => Err(CommandError::SYNTAX),
     }
+}
+
+/// The level that `name` names, in any case.
+pub fn level(name: &[u8]) -> Result<Consistency, CommandError> {
+    [Consistency::One, Consistency::Quorum, Consistency::All]
+        .into_iter()
+        .find(|level| is(name, level.name()))
+        .ok_or_else(|| {
+            refusal(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", shown(name)))
+        })
 }
 
 /// A count or a time as an integer reply; none is so large that it would be cut.

@@ -16,8 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -185,14 +183,14 @@ impl Front {
             ));
         }
         let users = &self.connections.shared.users;
-        let given = request.headers().get(header::AUTHORIZATION).and_then(credentials);
+        let given = request.headers().get(header::AUTHORIZATION).and_then(question::credentials);
         let (name, password) = given.unwrap_or_else(|| (DEFAULT.to_vec(), Vec::new()));
         let user = users.log_in(&name, &password, &config).ok_or_else(Problem::unauthorized)?;
         // A page from elsewhere may have had its own name point here, and then reads what browsers take for its own.
         let host =
             request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let is_anybody = users.find(&name, &config).is_none_or(|user| user.needs_no_password());
-        if config.protected_mode && is_anybody && !is_address(host) {
+        if config.protected_mode && is_anybody && !question::is_address(host) {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,
                 "without a password this node is asked by address or as localhost (see protected-mode)",
@@ -216,27 +214,6 @@ impl Front {
     }
 }
 
-/// Whether `host`, with or without a port, names no domain but this machine.
-fn is_address(host: &str) -> bool {
-    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
-    let name = name.map_or(host, |(name, _)| name);
-    name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-}
-
-/// The user and password of `Basic`, or of `Bearer password`: without a name the user is `default`.
-fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
-    let header = header.as_bytes();
-    let (scheme, given) = header.split_at(header.iter().position(|&byte| byte == b' ')?);
-    let given = given.trim_ascii();
-    if scheme.eq_ignore_ascii_case(b"bearer") {
-        return Some((DEFAULT.to_vec(), given.to_vec()));
-    }
-    let pair = BASE64_STANDARD.decode(given).ok().filter(|_| scheme.eq_ignore_ascii_case(b"basic"))?;
-    let (name, password) = pair.split_at(pair.iter().position(|&byte| byte == b':')?);
-    let name = if name.is_empty() { DEFAULT } else { name };
-    Some((name.to_vec(), password.get(1..)?.to_vec()))
-}
-
 fn allow(method: &Method, allowed: &[Method], names: &'static str) -> Result<(), Problem> {
     if allowed.contains(method) { Ok(()) } else { Err(Problem::method_not_allowed(names)) }
 }
@@ -253,36 +230,4 @@ fn text(content_type: &'static str, body: impl Into<Bytes>) -> Answer {
     let mut answer = Response::new(Full::new(body.into()));
     answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     answer
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_password_comes_as_a_token_or_with_the_name_of_its_user() {
-        let given = |header: &str| credentials(&HeaderValue::from_str(header).unwrap());
-        let basic = |pair: &str| given(&format!("Basic {}", BASE64_STANDARD.encode(pair)));
-        let known = |name: &str, password: &str| Some((name.into(), password.into()));
-        assert_eq!(
-            (given("Bearer a:b"), given("bearer a:b")),
-            (known("default", "a:b"), known("default", "a:b"))
-        );
-        assert_eq!((basic("me:a:b"), basic(":a")), (known("me", "a:b"), known("default", "a")));
-        for wrong in ["Basic a:b", "Digest a:b", "a:b", "", "Basic YTpi=", "Digest YTpi"] {
-            assert_eq!(given(wrong), None, "{wrong}");
-        }
-    }
-
-    #[test]
-    fn only_addresses_and_this_machine_are_no_domains() {
-        for host in ["localhost:7379", "LOCALHOST", "127.0.0.1:80", "[::1]:7379", "10.0.0.1"] {
-            assert!(is_address(host), "{host}");
-        }
-        for host in
-            ["", "evil.example", "evil.example:7379", "127.0.0.1.evil.example", "localhost.evil.example:1"]
-        {
-            assert!(!is_address(host), "{host}");
-        }
-    }
 }

@@ -1,17 +1,20 @@
-//! What a request asks for: its parameters and its conditions.
+//! What a request asks for: its parameters and its conditions; and who asks.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use gyre_cluster::level::Quorums;
 use gyre_cluster::message::Levels;
 use gyre_storage::{Hlc, UnixMillis, Version};
 use hyper::HeaderMap;
-use hyper::header::{self, HeaderName};
+use hyper::header::{self, HeaderName, HeaderValue};
 use percent_encoding::percent_decode;
 
 use super::problem::Problem;
-use crate::client::commands::consistency::level;
-use crate::client::commands::words::is;
+use crate::client::acl::DEFAULT;
+use crate::client::commands::words::{is, level};
 
 /// How many keys a page may have, and has if nobody says.
 const PAGE_KEYS_MAX: usize = 10_000;
@@ -162,10 +165,30 @@ pub fn condition(headers: &HeaderMap) -> Result<Condition, Problem> {
     }
 }
 
+/// Whether `host`, with or without a port, names no domain but this machine.
+pub fn is_address(host: &str) -> bool {
+    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    let name = name.map_or(host, |(name, _)| name);
+    name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+}
+
+/// The user and password of `Basic`, or of `Bearer password`: without a name the user is `default`.
+pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
+    let header = header.as_bytes();
+    let (scheme, given) = header.split_at(header.iter().position(|&byte| byte == b' ')?);
+    let given = given.trim_ascii();
+    if scheme.eq_ignore_ascii_case(b"bearer") {
+        return Some((DEFAULT.to_vec(), given.to_vec()));
+    }
+    let pair = BASE64_STANDARD.decode(given).ok().filter(|_| scheme.eq_ignore_ascii_case(b"basic"))?;
+    let (name, password) = pair.split_at(pair.iter().position(|&byte| byte == b':')?);
+    let name = if name.is_empty() { DEFAULT } else { name };
+    Some((name.to_vec(), password.get(1..)?.to_vec()))
+}
+
 #[cfg(test)]
 mod tests {
     use gyre_cluster::level::Consistency;
-    use hyper::header::HeaderValue;
 
     use super::*;
 
@@ -226,5 +249,32 @@ mod tests {
         assert_eq!(condition(&headers(header::IF_MATCH, &tag(found))).unwrap(), Condition::Unchanged(found));
         assert_eq!(condition(&headers(header::IF_NONE_MATCH, "*")).unwrap(), Condition::Absent);
         assert_eq!(condition(&headers(header::IF_NONE_MATCH, &tag(found))).unwrap_err().status, 400);
+    }
+
+    #[test]
+    fn the_password_comes_as_a_token_or_with_the_name_of_its_user() {
+        let given = |header: &str| credentials(&HeaderValue::from_str(header).unwrap());
+        let basic = |pair: &str| given(&format!("Basic {}", BASE64_STANDARD.encode(pair)));
+        let known = |name: &str, password: &str| Some((name.into(), password.into()));
+        assert_eq!(
+            (given("Bearer a:b"), given("bearer a:b")),
+            (known("default", "a:b"), known("default", "a:b"))
+        );
+        assert_eq!((basic("me:a:b"), basic(":a")), (known("me", "a:b"), known("default", "a")));
+        for wrong in ["Basic a:b", "Digest a:b", "a:b", "", "Basic YTpi=", "Digest YTpi"] {
+            assert_eq!(given(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_addresses_and_this_machine_are_no_domains() {
+        for host in ["localhost:7379", "LOCALHOST", "127.0.0.1:80", "[::1]:7379", "10.0.0.1"] {
+            assert!(is_address(host), "{host}");
+        }
+        for host in
+            ["", "evil.example", "evil.example:7379", "127.0.0.1.evil.example", "localhost.evil.example:1"]
+        {
+            assert!(!is_address(host), "{host}");
+        }
     }
 }
