@@ -24,7 +24,8 @@ use crate::worker::node::Node;
 use handshakes::Greeter;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
-/// Peers whose TLS handshake is under way, at most: links that exist do not suffer from those that never come about.
+/// Connections to the peer port that have proven nothing yet, at most: they must not take the [`files`] that links and the store
+/// need. A node that is refused dials again.
 const PEER_HANDSHAKES_MAX: usize = 128;
 
 /// The ports of a node, open.
@@ -59,13 +60,14 @@ pub fn start(
         let greeter = greeter(|credentials| Some(&credentials.clients));
         accept_http(node, shared, exposition, listener, greeter)?;
     }
+    let unproven = Arc::new(());
     for listener in doors.peers {
         let greeter = if config.tls_cluster {
             greeter(|credentials| credentials.peers.as_ref().map(|peers| &peers.accept))
         } else {
             None
         };
-        accept_peers(node, listener, greeter)?;
+        accept_peers(node, listener, greeter, Arc::clone(&unproven))?;
     }
     Ok(())
 }
@@ -128,11 +130,19 @@ fn accept_http(
     Ok(())
 }
 
-fn accept_peers(node: &Arc<Node>, listener: TcpListener, greeter: Option<Greeter>) -> io::Result<()> {
+/// Each connection, at whichever address, holds on weakly to `unproven` until its handshakes are over.
+fn accept_peers(
+    node: &Arc<Node>,
+    listener: TcpListener,
+    greeter: Option<Greeter>,
+    unproven: Arc<()>,
+) -> io::Result<()> {
     let node = Arc::clone(node);
     let deal = move |node: &Arc<Node>, stream| {
-        if greeter.as_ref().is_none_or(|greeter| greeter.under_way() < PEER_HANDSHAKES_MAX) {
-            secure(greeter.as_ref(), stream, to_worker(node, 0, links::accept));
+        if Arc::weak_count(&unproven) < PEER_HANDSHAKES_MAX {
+            let counted = Arc::downgrade(&unproven);
+            let hand_over = to_worker(node, 0, |worker, stream| links::accept(worker, stream, counted));
+            secure(greeter.as_ref(), stream, hand_over);
         }
     };
     thread::Builder::new().name("gyre-accept-peer".into()).spawn(move || accept(&node, &listener, deal))?;

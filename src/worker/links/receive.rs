@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::rc::Rc;
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -42,10 +43,11 @@ pub enum Direction {
 }
 
 /// Greets a peer that has connected, and hands the link to the partner of the worker that holds its other end. For the worker
-/// with the control plane: who is slow to greet keeps no client waiting.
-pub fn accept(worker: &Rc<Worker>, stream: Moving) {
+/// with the control plane: who is slow to greet keeps no client waiting. `counted` is held until then.
+pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
     let worker = Rc::clone(worker);
     spawn_local(async move {
+        let _counted = counted;
         let Ok(mut stream) = stream.arrive() else { return };
         if let Err(error) = link::prepare(stream.socket()) {
             return tracing::warn!(%error, "a peer's connection is refused");
