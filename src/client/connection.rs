@@ -149,7 +149,10 @@ impl Connection {
 
     /// Whether more is to be read from the client now.
     pub fn takes_input(&self, config: &Config) -> bool {
-        self.session.borrow().takes_input(config.client_query_buffer_limit)
+        let session = self.session.borrow();
+        // Nothing is read ahead for who has not logged in.
+        let is_stranger = session.settings.standing == Standing::LoggedOut;
+        session.takes_input(if is_stranger { 0 } else { config.client_query_buffer_limit })
     }
 }
 

@@ -12,6 +12,8 @@ use crate::config::{Config, OutputLimit};
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long a client may take no reply while it has sent as much as it may.
 const STUCK_TIME_MAX: Duration = Duration::from_secs(60);
+/// What a client that has not logged in may leave unread, beyond what its socket takes.
+const LOGGED_OUT_LIMIT: OutputLimit = OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
 
 /// What a client has left unread.
 #[derive(Debug, Default)]
@@ -34,6 +36,9 @@ impl Unread {
 impl Session {
     /// How much it may leave unread.
     pub fn output_limit(&self, config: &Config) -> OutputLimit {
+        if self.settings.standing == Standing::LoggedOut {
+            return LOGGED_OUT_LIMIT;
+        }
         let limits = config.client_output_buffer_limit;
         if self.settings.is_listener() { limits.pubsub } else { limits.normal }
     }
