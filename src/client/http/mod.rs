@@ -24,6 +24,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::Mutex;
 use tokio_io_timeout::TimeoutStream;
 
 use self::problem::Problem;
@@ -41,6 +42,8 @@ use crate::worker::clients::Exposition;
 
 /// How long a client may take to send the head of a request, also the next one; and how long nothing may move on a connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(75);
+/// What is kept of a head that does not end: room for the longest path that hyper takes, 64 KiB, and the longest context.
+const HEAD_BYTES_MAX: usize = 96 << 10;
 const OPENAPI: &str = include_str!("openapi.json");
 
 type Answer = Response<Full<Bytes>>;
@@ -50,6 +53,8 @@ type Answer = Response<Full<Bytes>>;
 pub struct HttpState {
     /// Requests under way.
     pub busy: Cell<usize>,
+    /// Held while metrics are rendered.
+    rendering: Arc<Mutex<()>>,
 }
 
 /// Counts one more, until it is dropped: a request ends there, too, if its client hangs up.
@@ -92,6 +97,7 @@ pub async fn serve(
     });
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(IDLE_TIME_MAX).half_close(true);
+    server.max_buf_size(HEAD_BYTES_MAX);
     let mut stream = TimeoutStream::new(stream);
     stream.set_read_timeout(Some(IDLE_TIME_MAX));
     stream.set_write_timeout(Some(IDLE_TIME_MAX));
@@ -162,10 +168,16 @@ impl Front {
         }
     }
 
-    /// Rendering takes a while, and clients need not wait for it.
+    /// Rendering takes a while, and clients need not wait for it. One at a time: anybody may ask, and the same threads wait for
+    /// the disk.
     async fn metrics(&self) -> Answer {
         let exposition = Arc::clone(&self.exposition);
-        let rendered = tokio::task::spawn_blocking(move || exposition()).await;
+        let alone = Arc::clone(&self.connections.http.rendering).lock_owned().await;
+        let render = move || {
+            let _alone = alone;
+            exposition()
+        };
+        let rendered = tokio::task::spawn_blocking(render).await;
         text(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
     }
 
