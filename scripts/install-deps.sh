@@ -21,6 +21,7 @@ needs=(
   "g++:g++"
   "python3:python3"
   "ip:iproute2"
+  "openssl:openssl"
   "redis-cli:redis-tools"
   "redis-server:redis-server"
   "tclsh:tcl"
