@@ -52,11 +52,11 @@ pub enum TlsError {
     #[error("{setting} {path}: {source}", path = .path.display())]
     File { setting: &'static str, path: PathBuf, source: pem::Error },
     /// A certificate of the CA file is of no use.
-    #[error("tls-ca-cert-file {path}: {source}", path = .path.display())]
-    Authority { path: PathBuf, source: Error },
+    #[error("{setting} {path}: {source}", path = .path.display())]
+    Authority { setting: &'static str, path: PathBuf, source: Error },
     /// There is none in the CA file.
-    #[error("tls-ca-cert-file {path}: {source}", path = .path.display())]
-    NoAuthority { path: PathBuf, source: VerifierBuilderError },
+    #[error("{setting} {path}: {source}", path = .path.display())]
+    NoAuthority { setting: &'static str, path: PathBuf, source: VerifierBuilderError },
     /// Certificate and key are refused, mostly since they do not belong together.
     #[error("tls-cert-file and tls-key-file: {0}{hint}", hint = hint(.0))]
     Pair(#[from] Error),
@@ -97,9 +97,12 @@ impl Credentials {
         let certificates = certificates("tls-cert-file", &config.tls_cert_file)?;
         let key = PrivateKeyDer::from_pem_file(&config.tls_key_file)
             .map_err(|source| refused("tls-key-file", &config.tls_key_file, source))?;
+        let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
             ClientCertificates::No => WebPkiClientVerifier::no_client_auth(),
-            asked => client_verifier(config, asked == ClientCertificates::Optional)?,
+            // Only links speak TLS: there need be no CA for clients.
+            _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
+            asked => client_verifier(trusted, asked == ClientCertificates::Optional)?,
         };
         let accept = |verifier: Arc<dyn ClientCertVerifier>| -> Result<TlsAcceptor, TlsError> {
             let builder = ServerConfig::builder_with_provider(cryptography());
@@ -108,13 +111,15 @@ impl Credentials {
             Ok(TlsAcceptor::from(Arc::new(config)))
         };
         let peers = if config.tls_cluster {
+            let of_nodes = ("tls-cluster-ca-cert-file", config.tls_cluster_ca_cert_file.as_path());
+            let trusted = if config.has_cluster_ca() { of_nodes } else { trusted };
             let builder = ClientConfig::builder_with_provider(cryptography())
                 .with_safe_default_protocol_versions()?
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyName(server_verifier(config)?)));
+                .with_custom_certificate_verifier(Arc::new(AnyName(server_verifier(trusted)?)));
             let dial = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
             Some(Peers {
-                accept: accept(client_verifier(config, false)?)?,
+                accept: accept(client_verifier(trusted, false)?)?,
                 dial: TlsConnector::from(Arc::new(dial)),
             })
         } else {
@@ -127,7 +132,12 @@ impl Credentials {
 impl Files {
     /// Those that `config` names, as they are now.
     pub fn of(config: &Config) -> Files {
-        let names = [&config.tls_cert_file, &config.tls_key_file, &config.tls_ca_cert_file];
+        let names = [
+            &config.tls_cert_file,
+            &config.tls_key_file,
+            &config.tls_ca_cert_file,
+            &config.tls_cluster_ca_cert_file,
+        ];
         let state = |path: &Path| {
             let found = fs::metadata(path).ok()?;
             Some((found.modified().ok()?, found.len()))
@@ -159,25 +169,35 @@ fn certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer
     read.map_err(|source| refused(setting, path, source))
 }
 
-fn authorities(config: &Config) -> Result<Arc<RootCertStore>, TlsError> {
-    let path = &config.tls_ca_cert_file;
+/// A setting that names CAs, and its file.
+type Trusted<'a> = (&'static str, &'a Path);
+
+fn authorities((setting, path): Trusted<'_>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates("tls-ca-cert-file", path)? {
-        roots.add(certificate).map_err(|source| TlsError::Authority { path: path.clone(), source })?;
+    for certificate in certificates(setting, path)? {
+        roots.add(certificate).map_err(|source| TlsError::Authority {
+            setting,
+            path: path.into(),
+            source,
+        })?;
     }
     Ok(Arc::new(roots))
 }
 
-fn client_verifier(config: &Config, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let builder = WebPkiClientVerifier::builder_with_provider(authorities(config)?, cryptography());
+fn client_verifier(trusted: Trusted<'_>, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(authorities(trusted)?, cryptography());
     let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|source| TlsError::NoAuthority { path: config.tls_ca_cert_file.clone(), source })
+    builder.build().map_err(|source| no_authority(trusted, source))
 }
 
-fn server_verifier(config: &Config) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(authorities(config)?, cryptography())
+fn server_verifier(trusted: Trusted<'_>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+    WebPkiServerVerifier::builder_with_provider(authorities(trusted)?, cryptography())
         .build()
-        .map_err(|source| TlsError::NoAuthority { path: config.tls_ca_cert_file.clone(), source })
+        .map_err(|source| no_authority(trusted, source))
+}
+
+fn no_authority((setting, path): Trusted<'_>, source: VerifierBuilderError) -> TlsError {
+    TlsError::NoAuthority { setting, path: path.into(), source }
 }
 
 /// Trusts a certificate of the CA whatever name it has, as Redis does between nodes: a node may move to another address, and

@@ -10,9 +10,11 @@
 //! each proof covers the role, so that it cannot be reflected, and everything both sides said, so that neither nonces,
 //! ids, names nor version range can be altered on the way. The dialler proves first: whoever only reaches the port
 //! gets nothing to guess the secret from. Proofs are compared in constant time (the `hmac` crate). Without a secret
-//! the proof is over the empty key, and proves nothing; servers then listen on loopback only.
+//! the proof is over the empty key, and proves nothing; servers then listen on loopback only, or go by certificates.
 //!
 //! The handshake authenticates the ends of the connection; it does not encrypt it. TLS is to go underneath.
+//!
+//! **While the secret changes** an acceptor may [take a second one](Handshake::taking_also), and answers by the one that was proven.
 //!
 //! **One process of each node.** Two processes run under one id when a data directory was copied. Whoever has proven to be
 //! another one than the process that the acceptor knows to be alive is told TAKEN, and ends. If the two meet each other, the
@@ -193,6 +195,8 @@ enum State {
 pub struct Handshake {
     own: Introduction,
     secret: Secret,
+    /// What a dialler may prove instead.
+    also: Option<Secret>,
     state: State,
     /// The payloads of HELLO and CHALLENGE, which the proofs cover.
     hello: Vec<u8>,
@@ -218,10 +222,16 @@ impl Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitsHello { workers })
     }
 
+    /// Lets the dialler prove `other` in place of the secret. An empty one is none.
+    #[must_use]
+    pub fn taking_also(self, other: Secret) -> Handshake {
+        Handshake { also: (!other.0.is_empty()).then_some(other), ..self }
+    }
+
     fn new(own: &Identity, worker: u16, secret: &Secret, nonce: Nonce, state: State) -> Handshake {
         let own = Introduction { identity: own.clone(), worker, nonce };
-        let (hello, challenge) = (Vec::new(), Vec::new());
-        Handshake { own, secret: secret.clone(), state, hello, challenge, dialler_knows: 0, peer: None }
+        let (secret, hello, challenge) = (secret.clone(), Vec::new(), Vec::new());
+        Handshake { own, secret, also: None, state, hello, challenge, dialler_knows: 0, peer: None }
     }
 
     /// Takes what has arrived, beginning where the last call's `consumed` ended, and appends answers to `out`. `heard`
@@ -344,6 +354,11 @@ impl Handshake {
     fn proven(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<bool, HandshakeError> {
         let (knows, proof) = payload.split_first_chunk::<8>().ok_or(HandshakeError::Malformed)?;
         self.dialler_knows = u64::from_le_bytes(*knows);
+        if let Some(other) = self.also.take()
+            && self.verify(Role::Dialler, proof).is_err()
+        {
+            self.secret = other;
+        }
         if let Err(wrong) = self.verify(Role::Dialler, proof) {
             put_message(REFUSED, &[], out);
             return Err(wrong);

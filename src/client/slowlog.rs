@@ -106,7 +106,8 @@ fn is_password(arguments: &[&[u8]], at: usize) -> bool {
         return is(1, "setuser") && at > 1;
     }
     let is_set = is(0, "config") && is(1, "set") && at % 2 == 1;
-    is(0, "auth") && at > 0 || is_set && follows(&["requirepass", "cluster-secret", "masterauth"])
+    is(0, "auth") && at > 0
+        || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-also", "masterauth"])
 }
 
 /// An argument as Redis logs it.

@@ -82,6 +82,8 @@ pub struct Config {
     pub cluster_name: String,
     /// What peers prove to each other; empty when unset.
     pub cluster_secret: Secret,
+    /// What they may prove instead, while that changes; empty when unset.
+    pub cluster_secret_also: Secret,
     /// The clients' password; empty when unset.
     pub requirepass: Secret,
     /// Serve loopback only while there is no password.
@@ -96,6 +98,8 @@ pub struct Config {
     pub tls_auth_clients: ClientCertificates,
     /// Whether links between nodes are encrypted, and both ends show a certificate.
     pub tls_cluster: bool,
+    /// Whom this node trusts on these links, if not the same as for clients; empty when unset.
+    pub tls_cluster_ca_cert_file: PathBuf,
     /// Client connections at most.
     pub maxclients: usize,
     /// Worker threads; at least 1 once loaded.
@@ -219,6 +223,7 @@ impl Default for Config {
             announce_peer_port: None,
             cluster_name: "gyre".into(),
             cluster_secret: Secret::default(),
+            cluster_secret_also: Secret::default(),
             requirepass: Secret::default(),
             protected_mode: true,
             tls_cert_file: PathBuf::new(),
@@ -226,6 +231,7 @@ impl Default for Config {
             tls_ca_cert_file: PathBuf::new(),
             tls_auth_clients: ClientCertificates::Yes,
             tls_cluster: false,
+            tls_cluster_ca_cert_file: PathBuf::new(),
             maxclients: 10_000,
             workers: 0,
             databases: 16,
@@ -293,6 +299,16 @@ impl Config {
     /// The port that others follow: that of clients, or the one for TLS if there is no other.
     pub fn client_port(&self) -> u16 {
         if self.port == 0 { self.tls_port } else { self.port }
+    }
+
+    /// Whether nodes have a CA of their own.
+    pub fn has_cluster_ca(&self) -> bool {
+        !self.tls_cluster_ca_cert_file.as_os_str().is_empty()
+    }
+
+    /// Whether a peer must prove to be a node: by the secret, or by a certificate that no client has.
+    pub fn are_peers_proven(&self) -> bool {
+        !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
     }
 
     /// Whether anything speaks TLS.

@@ -24,12 +24,12 @@ pub fn protected_mode_denies(config: &Config, peer: IpAddr) -> bool {
     config.protected_mode && config.requirepass.is_empty() && !is_loopback(peer)
 }
 
-/// The addresses of the peer port: `peer-bind`, or else `bind`; but loopback as long as there is no cluster secret,
+/// The addresses of the peer port: `peer-bind`, or else `bind`; but loopback as long as peers prove nothing,
 /// since whoever reaches the peer port could read and write everything.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
     let wanted = config.peer_bind.as_ref().unwrap_or(&config.bind);
     match &config.peer_bind {
-        _ if !config.cluster_secret.is_empty() || wanted.are_loopback() => Ok(wanted.clone()),
+        _ if config.are_peers_proven() || wanted.are_loopback() => Ok(wanted.clone()),
         None => Ok(IpAddr::from(Ipv4Addr::LOCALHOST).into()),
         Some(addresses) => Err(ConfigError::Contradiction(format!(
             "peer-bind {addresses} needs a cluster-secret: without one the peer port is bound to loopback only, \
@@ -66,7 +66,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
             return Err(ConfigError::Contradiction(format!("{name} and {other} are both {port}")));
         }
     }
-    if config.cluster_secret.is_empty() {
+    if !config.are_peers_proven() {
         let remote = config
             .seeds
             .iter()
@@ -83,13 +83,20 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
 
 /// Whoever speaks TLS needs a certificate, and whoever asks for one somebody to trust.
 fn check_tls(config: &Config) -> Result<(), ConfigError> {
+    if config.has_cluster_ca() && !config.tls_cluster {
+        return Err(ConfigError::Contradiction("tls-cluster-ca-cert-file needs tls-cluster yes".into()));
+    }
+    if config.has_cluster_ca() && config.tls_cluster_ca_cert_file == config.tls_ca_cert_file {
+        let text = "tls-cluster-ca-cert-file must not be tls-ca-cert-file: every client could be a node";
+        return Err(ConfigError::Contradiction(text.into()));
+    }
     let asks_clients = (config.tls_port != 0 || config.tls_http_port != 0)
         && config.tls_auth_clients != ClientCertificates::No;
     let needed = [
         (config.uses_tls(), "tls-cert-file", &config.tls_cert_file, ""),
         (config.uses_tls(), "tls-key-file", &config.tls_key_file, ""),
         (
-            config.tls_cluster,
+            config.tls_cluster && !config.has_cluster_ca(),
             "tls-ca-cert-file",
             &config.tls_ca_cert_file,
             ", since links between nodes are encrypted",
@@ -151,6 +158,20 @@ mod tests {
         assert!(check(&config).unwrap_err().to_string().contains("10.0.0.2:16379"));
         config.cluster_secret = Secret::new("s");
         assert!(check(&config).is_ok());
+    }
+
+    #[test]
+    fn a_ca_for_nodes_alone_takes_the_place_of_the_secret() {
+        let mut config = Config { peer_bind: Some(ELSEWHERE.into()), tls_cluster: true, ..Config::default() };
+        (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
+        config.tls_ca_cert_file = "all".into();
+        assert!(check(&config).is_err(), "clients have certificates of that one");
+        config.tls_cluster_ca_cert_file = "all".into();
+        assert!(check(&config).is_err(), "it is the same");
+        config.tls_cluster_ca_cert_file = "nodes".into();
+        assert!(check(&config).is_ok());
+        config.tls_cluster = false;
+        assert!(check(&config).is_err(), "nobody is asked for a certificate");
     }
 
     #[test]

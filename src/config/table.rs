@@ -33,7 +33,7 @@ pub struct Setting {
 impl Setting {
     /// Whether its value must never be logged nor copied from one source to another.
     pub fn is_secret(&self) -> bool {
-        matches!(self.name, "requirepass" | "cluster-secret")
+        matches!(self.name, "requirepass" | "cluster-secret" | "cluster-secret-also")
     }
 
     /// What its default follows from, if it is no fixed value.
@@ -137,6 +137,9 @@ pub static SETTINGS: &[Setting] = &[
     plain!("cluster-secret" "SECRET" "a text" start,
         "What nodes prove to each other; required for peers on other machines", cluster_secret, show_secret,
         secret),
+    plain!("cluster-secret-also" "SECRET" "a text" start,
+        "A second secret that other nodes may prove, while cluster-secret is changed", cluster_secret_also,
+        show_secret, secret),
     plain!("requirepass" "PASSWORD" "a text" runtime, "Password for clients", requirepass, show_secret, secret),
     plain!("protected-mode" "yes|no" "'yes' or 'no'" runtime, "Serve loopback only while there is no password",
         protected_mode, show_flag, yes_no),
@@ -152,6 +155,9 @@ pub static SETTINGS: &[Setting] = &[
     plain!("tls-cluster" "yes|no" "'yes' or 'no'" start,
         "Encrypt links between nodes, and take only nodes with a certificate; the same on all nodes", tls_cluster,
         show_flag, yes_no),
+    plain!("tls-cluster-ca-cert-file" "FILE" "a file" start,
+        "A CA for nodes alone, trusted between them in place of tls-ca-cert-file; no cluster-secret is needed then",
+        tls_cluster_ca_cert_file, show_path, path),
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" runtime, "Client connections at most", maxclients, show,
         |text| whole(text, 1, 1_000_000)),
     plain!("workers" "N" "a number from 0 (one less than there are cores) to 1024" start,
@@ -428,6 +434,7 @@ mod tests {
         ("announce-peer-port", "1", ["0", "-1"]),
         ("cluster-name", "production", ["", "a b"]),
         ("cluster-secret", "s3cret", ["", ""]),
+        ("cluster-secret-also", "0ther", ["", ""]),
         ("requirepass", "hunter2", ["", ""]),
         ("protected-mode", "no", ["maybe", ""]),
         ("tls-cert-file", "/etc/gyre/node.crt", ["", ""]),
@@ -435,6 +442,7 @@ mod tests {
         ("tls-ca-cert-file", "/etc/gyre/ca.crt", ["", ""]),
         ("tls-auth-clients", "optional", ["maybe", ""]),
         ("tls-cluster", "yes", ["maybe", ""]),
+        ("tls-cluster-ca-cert-file", "/etc/gyre/nodes.crt", ["", ""]),
         ("maxclients", "100", ["0", "x"]),
         ("workers", "4", ["-1", "1025"]),
         ("databases", "1", ["0", "255"]),

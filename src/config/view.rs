@@ -131,7 +131,7 @@ impl Config {
     }
 
     fn parameters(&self) -> Vec<(&'static str, String)> {
-        let settings = SETTINGS.iter().filter(|setting| setting.name != "cluster-secret");
+        let settings = SETTINGS.iter().filter(|setting| !setting.name.starts_with("cluster-secret"));
         let mut all: Vec<(&'static str, String)> =
             settings.map(|setting| (setting.name, (setting.read)(self))).collect();
         all.extend(self.fixed());
@@ -219,7 +219,8 @@ mod tests {
 
     #[test]
     fn parameters_have_one_value_each_and_the_secret_none() {
-        let config = Config { cluster_secret: Secret::new("s3cret"), ..Config::default() };
+        let (cluster_secret, cluster_secret_also) = (Secret::new("s3cret"), Secret::new("s3cret"));
+        let config = Config { cluster_secret, cluster_secret_also, ..Config::default() };
         let all = config.get("*");
         let names: BTreeSet<&str> = all.iter().map(|(name, _)| *name).collect();
         assert_eq!(names.len(), all.len());

@@ -60,7 +60,7 @@ fn remarks(config: &Config) -> Vec<String> {
             config.client_port()
         ));
     }
-    if config.cluster_secret.is_empty() && !config.seeds.is_empty() {
+    if !config.are_peers_proven() && !config.seeds.is_empty() {
         remarks.push("no cluster-secret is set: only nodes on this machine can be peers".into());
     }
     remarks

@@ -92,6 +92,24 @@ fn a_wrong_or_missing_secret_is_refused_on_both_sides() {
 }
 
 #[test]
+fn a_second_secret_is_taken_and_answered_by_unless_it_is_empty() {
+    let meet = |proven: &str, also: &str| -> Result<bool, HandshakeError> {
+        let [mut hello, mut challenge, mut proof, mut welcome] = [const { Vec::new() }; 4];
+        let mut d = Handshake::dial(&identity(1), 0, &secret(proven), [1; 32], &mut hello);
+        let mut a = Handshake::accept(&identity(2), 1, &secret("old"), [2; 32]).taking_also(secret(also));
+        a.receive(&hello, &heard, &mut challenge)?;
+        d.receive(&challenge, &heard, &mut proof)?;
+        a.receive(&proof, &heard, &mut welcome)?;
+        a.welcome(&mut welcome);
+        Ok(d.receive(&welcome, &heard, &mut Vec::new()).is_ok_and(|progress| progress.peer.is_some()))
+    };
+    assert_eq!((meet("old", "new"), meet("new", "new")), (Ok(true), Ok(true)));
+    for (proven, also) in [("other", "new"), ("", "new"), ("new", ""), ("", "")] {
+        assert_eq!(meet(proven, also), Err(HandshakeError::WrongSecret), "{proven:?} {also:?}");
+    }
+}
+
+#[test]
 fn both_sides_learn_why_they_cannot_be_peers() {
     let refuse = |other: Identity, ours: Identity, error: HandshakeError, mirrored: HandshakeError| {
         let (d, a) = run((&ours, &secret("s")), (&other, &secret("s")), 100);

@@ -93,7 +93,9 @@ pub(super) async fn accepted(
     worker: &Rc<Worker>,
 ) -> Result<(Peer, BytesMut), GreetError> {
     let node = worker.node();
-    let mut handshake = Handshake::accept(&identity(node), node.client_workers(), &secret(node), nonce());
+    let also = Secret(node.config.load().cluster_secret_also.expose().as_bytes().to_vec());
+    let mut handshake =
+        Handshake::accept(&identity(node), node.client_workers(), &secret(node), nonce()).taking_also(also);
     let (peer, rest) = bounded(run(stream, node, &mut handshake, Vec::new(), &|_| false)).await?;
     let mut out = Vec::new();
     if seat::is_taken(worker, &peer).await? {
