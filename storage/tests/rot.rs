@@ -409,3 +409,19 @@ proptest! {
         check_healed(&store, newest);
     }
 }
+
+#[test]
+fn a_wrong_length_in_the_manifest_is_damage_and_a_torn_end_is_none() {
+    let dir = TempDir::new().unwrap();
+    drop(filled(dir.path(), Place::LastLevel));
+    let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());
+    let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
+    while at < manifest.len() {
+        flip(&path, at as u64 + 5);
+        assert!(matches!(try_open(dir.path()), Err(StorageError::Damaged { .. })), "the record at {at}");
+        flip(&path, at as u64 + 5);
+        at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
+    }
+    std::fs::write(&path, [&manifest[..], &manifest[..10]].concat()).unwrap();
+    assert!(read_all(&open(dir.path())).values().all(|found| *found == Ok(Some(1))));
+}

@@ -3,6 +3,7 @@
 mod exchange;
 mod flushing;
 mod kept;
+mod manifest;
 mod memtable;
 mod mend;
 mod tuning;
@@ -409,6 +410,7 @@ impl Cursor for RocksCursor<'_, '_> {
 impl tuning::Tuned {
     /// Opens the database in `dir`, or makes one.
     fn open(&self, dir: &Path, with_compactions: bool) -> Result<DB, StorageError> {
+        manifest::check(dir)?;
         DB::open_cf_descriptors(&self.database, dir, self.families(dir, with_compactions))
             .map_err(|error| opening_failed(&error, dir))
     }
