@@ -115,7 +115,7 @@ pub struct EvictionStatus {
     pub bytes: u64,
     /// Keys that this node has evicted since it started, each for all of its replicas.
     pub evicted: u64,
-    /// They weigh too much, and the policy lets none go.
+    /// What the policy does not let go weighs too much: clients are to add nothing.
     pub is_overweight: bool,
 }
 
@@ -146,6 +146,7 @@ struct Round {
     weighing: Option<u64>,
     bytes: u64,
     led_bytes: u64,
+    lasting_bytes: u64,
     /// How many prefixes the hand has passed.
     passed: u64,
     /// What its victims weigh.
@@ -174,8 +175,16 @@ impl Evictor {
         if self.round.is_none() && limit.bytes > 0 && is_due {
             self.written = written;
             let (begun, led) = (now.mono, led());
-            self.round =
-                Some(Round { begun, led, weighing: Some(0), bytes: 0, led_bytes: 0, passed: 0, freed: 0 });
+            self.round = Some(Round {
+                begun,
+                led,
+                weighing: Some(0),
+                bytes: 0,
+                led_bytes: 0,
+                lasting_bytes: 0,
+                passed: 0,
+                freed: 0,
+            });
         }
         let round = self.round.as_ref()?;
         self.is_waiting = true;
@@ -200,6 +209,7 @@ impl Evictor {
             round.weighing = page.next;
             round.bytes += page.bytes;
             round.led_bytes += page.chosen_bytes;
+            round.lasting_bytes += page.lasting_bytes;
         } else {
             round.passed += page.next.unwrap_or(PREFIX_END) - self.hand;
             self.hand = page.next.unwrap_or(0);
@@ -231,8 +241,11 @@ impl Evictor {
     fn end(&mut self, now: MonoMicros, round: &Round) {
         let is_above = round.bytes > self.limit.bytes;
         self.left = round.bytes.saturating_sub(part(round.bytes, round.freed, round.led_bytes));
-        self.status.is_overweight =
-            is_above && round.freed == 0 && !matches!(self.limit.policy, Policy::AllKeys(_));
+        self.status.is_overweight = match self.limit.policy {
+            Policy::NoEviction => is_above,
+            Policy::Volatile(_) => round.lasting_bytes > self.limit.bytes,
+            Policy::AllKeys(_) => false,
+        };
         let rest = now.since(round.begun) * if is_above { REST_ABOVE_LIMIT } else { REST };
         self.due = Some(now + rest.max(REST_MIN));
     }
@@ -259,6 +272,13 @@ impl Round {
             let goes = self.freed < until;
             self.freed += if goes { sample.bytes } else { 0 };
             goes
+        });
+        // If a large one must go anyway, small ones may stay.
+        samples.reverse();
+        samples.retain(|sample| {
+            let stays = self.freed - sample.bytes >= share;
+            self.freed -= if stays { sample.bytes } else { 0 };
+            !stays
         });
         samples
     }

@@ -71,7 +71,7 @@ pub enum Failure {
     /// The disks of too many replicas are full. Nothing was sent. Reads and deletions go on.
     #[error(
         "MISCONF the disk is full: needed {needed} with room {taking}. Reads and deletions go on, writes return with the space \
-         (disk-reserve, max-data)"
+         (disk-reserve)"
     )]
     DiskFull {
         /// How many replicas must take it.

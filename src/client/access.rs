@@ -1,6 +1,7 @@
 //! Who a connection is, and whether a request of its may begin.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use gyre_cluster::channels::Kind;
 use gyre_protocol::{Args, Reply};
@@ -13,9 +14,19 @@ use crate::client::settings::SessionSettings;
 use crate::client::table::{Command, Run};
 use crate::config::Config;
 use crate::worker::Turn;
+use crate::worker::node::Node;
 
 /// The answer to whoever wants to touch data before there is a user to go by.
 pub const UNKNOWN_USERS: &str = "UNAVAILABLE this node is new and could not read yet who may do what";
+
+/// The answer to whoever wants to add something while the node [is overweight](Node::is_overweight).
+pub const OVERWEIGHT: &str = "OOM command not allowed when used data > 'max-data'.";
+
+/// Whether `command` is refused as it may add something.
+#[inline]
+pub fn lacks_room(node: &Node, command: &Command) -> bool {
+    node.is_overweight.load(Ordering::Relaxed) && command.flags.has("denyoom")
+}
 
 /// What of a request is looked at before it begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,11 +67,12 @@ impl Session {
     /// Why this request is refused, if its client may not send it.
     #[inline]
     pub(super) fn refusal(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
-        if self.settings.standing == Standing::Unrestricted {
-            None
-        } else {
-            self.look_at(command, args, turn)
+        if self.settings.standing != Standing::Unrestricted
+            && let Some(refusal) = self.look_at(command, args, turn)
+        {
+            return Some(refusal);
         }
+        lacks_room(turn.node, command).then(|| Reply::error(OVERWEIGHT))
     }
 
     #[cold]

@@ -3,7 +3,7 @@
 //! Texts are keys of databases that no client can choose, so every node has them, and backups do. A script runs on the worker that runs its
 //! transaction, and stops whenever it calls a command or has run for a while: others are served meanwhile.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +17,7 @@ use gyre_storage::{KeyRef, Version};
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
+use crate::client::access::{OVERWEIGHT, lacks_room};
 use crate::client::commands::{Arguments, CommandError, Context, REDIS_VERSION};
 use crate::client::jobs;
 use crate::client::table::{self, Run};
@@ -179,7 +180,9 @@ pub async fn run(
 ) -> Reply {
     let call = Call { keys, arguments, now_ms: cx.now().0, seed: rand::random(), ..Call::new(code) };
     let cx = &cx.scripted();
-    let ended = drive(cx, call, async |words| call_command(cx, &words, is_read_only).await).await;
+    let has_written = Cell::new(false);
+    let ended =
+        drive(cx, call, async |words| call_command(cx, &words, is_read_only, &has_written).await).await;
     match ended {
         Ok(Ended { result, .. }) => result.unwrap_or_else(|error| Reply::Error(error.into())),
         Err(error) => error.into(),
@@ -277,7 +280,12 @@ fn may_call(cx: &Context, words: &[Vec<u8>]) -> Reply {
 }
 
 /// Does what a script calls.
-async fn call_command(cx: &Context, words: &[Vec<u8>], is_read_only: bool) -> Reply {
+async fn call_command(
+    cx: &Context,
+    words: &[Vec<u8>],
+    is_read_only: bool,
+    has_written: &Cell<bool>,
+) -> Reply {
     if let Some((name, request)) = words.split_first()
         && name == ACL_CHECK
     {
@@ -306,6 +314,11 @@ async fn call_command(cx: &Context, words: &[Vec<u8>], is_read_only: bool) -> Re
     if is_read_only && command.flags.has("write") {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
+    // As in Redis, one that has begun to write is not stopped half way.
+    if !has_written.get() && lacks_room(cx.node(), command) {
+        return Reply::error(OVERWEIGHT);
+    }
+    has_written.set(has_written.get() || command.flags.has("write"));
     jobs::call(cx, command, &arguments).await
 }
 

@@ -220,7 +220,9 @@ impl Plane {
         let has_news = effects.iter().any(|effect| matches!(effect, Effect::News(_)));
         if is_asked || has_news || self.shown_at.get().is_none_or(|at| at.elapsed() >= SHOW_EVERY) {
             self.shown_at.set(Some(Instant::now()));
-            node.control.store(Arc::new(core.status(here.now)));
+            let status = core.status(here.now);
+            show_weight(node, status.eviction.is_overweight);
+            node.control.store(Arc::new(status));
             node.store.set_hint_bytes_max(node.config.load().max_hint_bytes as u64);
         }
         drop(core);
@@ -325,6 +327,16 @@ async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
     let mark = [(hint.key().slot(), hint.missed)];
     blocking(move || matches!(store.fits_memory(hint.key()), Ok(false)) && store.mark_slots(&mark).is_ok())
         .await
+}
+
+fn show_weight(node: &Node, is_overweight: bool) {
+    match (node.is_overweight.swap(is_overweight, Ordering::Relaxed), is_overweight) {
+        (false, true) => tracing::warn!(
+            "max-data is reached, and maxmemory-policy lets no more keys go: clients can add nothing"
+        ),
+        (true, false) => tracing::info!("the keys are within max-data again"),
+        _ => {}
+    }
 }
 
 /// Deletes `victims`, so many at a time that clients of the same worker hardly wait.

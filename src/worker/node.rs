@@ -87,6 +87,8 @@ pub struct Node {
     pub run_id: String,
     /// Set on SIGTERM: no new connections, then stop.
     pub stopping: AtomicBool,
+    /// `max-data` is reached, and no key may go. Clients of this node add nothing then; rows of peers come all the same, deletions among them.
+    pub is_overweight: AtomicBool,
     /// Why the process ends by itself, for an operator to mend.
     pub given_up: OnceLock<String>,
     /// The process is to end, and a new one to begin empty ([`crate::control::rejoin`]).
@@ -162,6 +164,7 @@ impl Node {
             started,
             run_id: format!("{nonce:032x}{:08x}", std::process::id()),
             stopping: AtomicBool::new(false),
+            is_overweight: AtomicBool::new(false),
             given_up: OnceLock::new(),
             rejoining: AtomicBool::new(false),
             store_announced: Announced::default(),

@@ -73,9 +73,6 @@ pub fn warning(node: &Node) -> Option<String> {
     let dir = node.config.load().dir.display().to_string();
     let what = match (is_full, disk.is_low()) {
         (true, _) => "the disk is full: this node takes no writes but deletions until there is more room",
-        _ if node.store.is_full() => {
-            "max-data is reached, and maxmemory-policy lets no key go: this node takes no writes but deletions"
-        }
         (false, true) => "the disk will soon be full: below disk-reserve this node takes no writes",
         (false, false) => return None,
     };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
@@ -89,7 +89,6 @@ pub struct Store {
     tree: Tree,
     incomplete: Incomplete,
     room: Room,
-    is_overweight: AtomicBool,
     usage: Usage,
     /// Held while a copy takes the place of a damaged database: no tree or count is half of the one and half of the other.
     replacing: RwLock<()>,
@@ -159,7 +158,6 @@ impl Store {
             tree,
             incomplete,
             room: Room::default(),
-            is_overweight: AtomicBool::default(),
             usage: Usage::default(),
             replacing: RwLock::default(),
             cache: RowCache::new(options.row_cache_bytes, mark),
@@ -474,7 +472,7 @@ impl Store {
     /// Whether rows with values should be kept away from this store, for want of room on its disk. Nothing keeps them from
     /// being committed as long as there is any: what was under way, deletions, documents.
     pub fn is_full(&self) -> bool {
-        self.room.is_full() || self.is_overweight.load(Ordering::Relaxed)
+        self.room.is_full()
     }
 
     /// Why the store accepts no more writes, if it does not.

@@ -77,8 +77,22 @@ fn where_no_key_may_go_writes_are_refused_until_some_are_deleted() {
         Reply::Error(text) => Ok(text),
         other => Err(other),
     });
-    assert!(refusal.contains("max-data"), "{refusal}");
+    assert!(refusal.starts_with("OOM"), "{refusal}");
+    assert!(client.run("EVAL redis.call('set','a','b') 0").error().contains("OOM"));
+    assert_eq!(client.run("EVAL redis.call('del','a');redis.call('set','a','b') 0"), Reply::Null);
+    assert_eq!(client.run("ACL SETUSER somebody off"), Reply::ok());
     cluster.nodes[0].wait_for_log("max-data is reached");
     fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
     eventually_equals("there is room", &Reply::ok(), || client.run("SET more value"));
+}
+
+#[test]
+fn deletions_reach_a_node_that_is_full() {
+    let cluster = Cluster::start(3);
+    let (mut client, mut full) = (cluster.client(0), cluster.client(2));
+    fill(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
+    full.run("CONFIG SET max-data 20kb");
+    cluster.nodes[2].wait_for_log("max-data is reached");
+    fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
+    eventually_equals("there is room", &Reply::ok(), || full.run("SET more value"));
 }

@@ -34,7 +34,6 @@ impl Control {
             let led = || (0..SLOTS).filter(|slot| self.first_up(*slot) == Some(self.options.node)).collect();
             let step = evictor.step(here.now, limit, self.store.bytes_written(), led);
             effects.extend(step.map(|step| Effect::Job(Job::Weigh(step))));
-            self.store.set_overweight(evictor.status().is_overweight);
             self.evictor = evictor;
         }
         here.now.mono + if limit.bytes > 0 { LOOK_EVERY } else { LOOK_EVERY_IDLE }

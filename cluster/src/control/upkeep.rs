@@ -88,7 +88,7 @@ impl Control {
     pub(super) fn reclaim(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         // What was deleted just before the disk was found full counts as well: it is merged once in any case.
         let commits = Some(self.store.commits());
-        if !self.store.disk().is_full {
+        if !self.store.is_full() {
             self.upkeep.merged_at = None;
         } else if self.upkeep.merged_at != commits {
             self.upkeep.merged_at = commits;

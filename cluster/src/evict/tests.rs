@@ -139,3 +139,22 @@ fn a_node_evicts_its_share_of_the_keys_of_clients() {
     node.limit.databases = 1;
     assert!((900..1_100).contains(&node.run().evicted));
 }
+
+#[test]
+fn whether_a_node_is_full_does_not_depend_on_whose_keys_expire() {
+    let mut node = Node::new("volatile-lru");
+    node.led = SlotSet::default();
+    node.set(0..12_000, Some(1 << 40));
+    assert!(!node.run().is_overweight, "other nodes evict them");
+    node.led = SlotSet::all();
+    node.set(0..11_990, None);
+    assert!(node.run().is_overweight, "those that may go are too few");
+}
+
+#[test]
+fn a_key_beyond_the_limit_takes_no_others_with_it() {
+    let mut node = Node::new("allkeys-lru");
+    node.set(0..500, None);
+    node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));
+    assert_eq!((node.run().evicted, node.get(0..500)), (1, 500));
+}

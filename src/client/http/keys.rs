@@ -1,5 +1,7 @@
 //! `/kv`: keys and their values.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use gyre_cluster::modify::context::CausalContext;
 use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
@@ -13,6 +15,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use super::problem::Problem;
 use super::question::{self, Condition, Question};
 use super::{Answer, Front, text};
+use crate::client::access::OVERWEIGHT;
 use crate::client::commands::scan::{RING_END, next_of};
 use crate::client::commands::siblings::{cluster, context_of};
 use crate::client::commands::{CommandError, Context};
@@ -134,6 +137,9 @@ async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<An
     let condition = question::condition(request.headers())?;
     let context = context(&cx, &request, condition, asked.db, key)?;
     let value = body(request, cx.string_bytes_max()).await?;
+    if cx.node().is_overweight.load(Ordering::Relaxed) {
+        return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, OVERWEIGHT));
+    }
     let expiry = asked.expiry(cx.now())?;
     let set = |condition| {
         let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);

@@ -2,8 +2,6 @@
 //!
 //! The size of the files does not tell: they hold what was overwritten or deleted until they are merged.
 
-use std::sync::atomic::Ordering;
-
 use super::Store;
 use crate::error::StorageError;
 use crate::key::KeyRef;
@@ -37,6 +35,8 @@ pub struct Weighed {
     pub bytes: u64,
     /// Of these, in the slots that were chosen.
     pub chosen_bytes: u64,
+    /// Of all, those that do not expire.
+    pub lasting_bytes: u64,
     pub samples: Vec<Sample>,
     /// The position prefix to go on from; `None` at the end of the ring.
     pub next: Option<u64>,
@@ -94,6 +94,7 @@ impl Store {
                 let bytes = (KEY_BYTES + key.len() + record.bytes() + seen.bytes_left_out) as u64;
                 let is_chosen = asked.chosen.contains(seen.slot);
                 page.bytes += bytes;
+                page.lasting_bytes += if life.end().is_none() { bytes } else { 0 };
                 page.chosen_bytes += if is_chosen { bytes } else { 0 };
                 if asked.with_samples {
                     let (read_at, reads) = self.usage.of(KeyRef::new(db, key).hash64());
@@ -123,11 +124,6 @@ impl Store {
     /// Bytes of all rows that were committed since the store was opened.
     pub fn bytes_written(&self) -> u64 {
         self.room.written()
-    }
-
-    /// Says whether the keys weigh more than they may, and none can be evicted: the store [is full](Store::is_full) then.
-    pub fn set_overweight(&self, is_overweight: bool) {
-        self.is_overweight.store(is_overweight, Ordering::Relaxed);
     }
 
     /// Which keys are read.
