@@ -156,7 +156,10 @@ impl Group {
     /// All, by name.
     pub(super) fn all(key: &Draft) -> Vec<Group> {
         let (mut groups, mut number) = (Vec::new(), 1);
-        while let Some(element) = key.iter(KIND, key.rank_of(place(number, 0, 0, 0))).next() {
+        // Behind the greatest number places would begin anew.
+        while number <= u128::MAX >> GROUP_SHIFT
+            && let Some(element) = key.iter(KIND, key.rank_of(place(number, 0, 0, 0))).next()
+        {
             number = element.place.at >> GROUP_SHIFT;
             if element.place == place(number, 0, 0, NOBODY) {
                 groups.push(Group::of(element));
@@ -171,7 +174,7 @@ impl Group {
         let mut value = Vec::new();
         put_id(&mut value, self.start);
         put_id(&mut value, self.last);
-        varint::put(&mut value, self.read.map_or(0, |read| read + 1));
+        varint::put(&mut value, self.read.and_then(|read| read.checked_add(1)).unwrap_or(0));
         for (rank, id) in &self.seen {
             varint::put(&mut value, (*rank).into());
             put_id(&mut value, *id);
@@ -396,4 +399,18 @@ pub(super) fn consumers_among(elements: &Elements) -> usize {
 pub(super) fn require(key: &Draft) -> Result<bool, Refusal> {
     key.require(KIND)?;
     Ok(key.len(KIND) > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::draft;
+
+    #[test]
+    fn a_group_of_the_greatest_number_is_listed_once_and_a_count_beyond_all_is_unknown() {
+        let mut key = draft(1);
+        let group = Group { number: u128::MAX >> GROUP_SHIFT, read: Some(u64::MAX), ..Group::new(b"last") };
+        group.write(&mut key);
+        assert_eq!(Group::all(&key), [Group { read: None, ..group }]);
+    }
 }
