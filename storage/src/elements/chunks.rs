@@ -13,6 +13,8 @@ use crate::hyperloglog::HyperLogLog;
 
 /// So many bytes are written to change one: an entry of the store should not be much smaller. Half of that is written to append one.
 pub const CHUNK_BYTES: usize = 4 << 10;
+/// No string has more: 4 GiB, which no message could bring.
+const CHUNKS_MAX: u128 = 1 << 20;
 
 impl Place {
     /// What says that the register's value is not that of the key any more: all of it stands in chunks, or it has expired.
@@ -21,6 +23,11 @@ impl Place {
     /// Whether what is there makes a string, and no collection: a part of it, or what was added to it.
     pub(crate) fn is_of_string(self) -> bool {
         matches!(self.kind, Kind::Chunk | Kind::Sketch)
+    }
+
+    /// Whether it is that of a chunk further on than any string is long. A reader would make room for all before it.
+    pub(super) fn is_beyond_strings(self) -> bool {
+        self.kind == Kind::Chunk && self.at >= CHUNKS_MAX && self != Place::REWRITTEN
     }
 
     /// The place of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of its string.

@@ -141,7 +141,7 @@ pub(crate) fn take_content(place: Place, bytes: &[u8]) -> Option<(Option<&[u8]>,
     let (content, after) = after.split_at_checked(length.saturating_sub(1))?;
     let is_head = || if place == OLDER { content.len() == 16 } else { is_floor(place, content) };
     let is_well = length == 0 || place.kind == Kind::Head && is_head() || is_content(content);
-    is_well.then_some(((length > 0).then_some(content), after))
+    (is_well && !place.is_beyond_strings()).then_some(((length > 0).then_some(content), after))
 }
 
 /// Whether these are the length of a name, and at least as many bytes.

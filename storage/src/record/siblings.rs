@@ -189,7 +189,7 @@ impl Record {
     /// others may still show of it, and the same on all nodes that forget it up to the same horizon.
     fn ghost_base(&self) -> Option<Version> {
         let ghost = self.register().filter(|_| self.is_ghost())?;
-        Some(Version { hlc: Hlc::from_millis(ghost.expiry?.0 + 1), node: 0 })
+        Some(Version { hlc: Hlc::from_millis(ghost.expiry?.0.saturating_add(1)), node: 0 })
     }
 
     /// Whether nothing is left of a key that was written with a context, and everything of it is at or before `horizon`.

@@ -314,3 +314,20 @@ fn what_was_added_to_a_hyperloglog_is_not_dead_without_a_string() {
     let expired = Record::of_register(version(5), Some(NOW), Some(b"v")).merge(&added(6));
     assert!(!expired.is_live(NOW) && expired.view(NOW).is_none());
 }
+
+#[test]
+fn a_chunk_beyond_any_string_is_refused() {
+    let is_taken = |place| {
+        let mut patch = Patch::default();
+        patch.put(place, b"", b"x");
+        Patch::read(&patch.into_bytes(), version(1)).is_some()
+    };
+    assert!(is_taken(Place::chunk((2 << 30) / crate::CHUNK_BYTES)) && is_taken(Place::REWRITTEN));
+    assert!(!is_taken(Place::chunk(1 << 20)) && !is_taken(Place::chunk(usize::MAX)));
+}
+
+#[test]
+fn a_ghost_may_have_any_expiry() {
+    let ghost = Record::of_register(Version::ZERO, Some(UnixMillis(u64::MAX)), None);
+    assert!(ghost.is_ghost() && ghost.sibling_state().base > Version::ZERO);
+}
