@@ -19,6 +19,7 @@ SIMULATED_NODES := $(NODES)
 NODES ?= 3
 PORT ?= 6379
 SEEDS ?= 1000
+FUZZ_SECONDS ?= 3600
 # Through how many of three nodes each client goes.
 ENTRIES ?= 1
 # The last release.
@@ -29,7 +30,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate blackbox faults compat seeing upgrade redis-suite jobs jobs-long commands bench static package package-check clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate fuzz blackbox faults compat seeing upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -54,8 +55,10 @@ nightly: test seeing upgrade package-check ## what takes too long for every chan
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
 	$(BLACKBOX) --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
+	python3 compat/hostile.py --binary $(GYRE) --long
 	tests/models/changes.py
 	tests/mutants.py
+	fuzz/run.sh 30
 
 check: deps lint unit ## what every commit must pass: format, lints, unit and property tests, benchmarks that run
 
@@ -76,11 +79,15 @@ simulate: ## a whole cluster under virtual time, seed after seed (SEEDS=1000 FRO
 	cargo run -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
 		$(if $(SIMULATED_NODES),--nodes $(SIMULATED_NODES)) $(if $(HOURS),--hours $(HOURS))
 
+fuzz: deps ## any bytes to all that reads them, an hour for each target (FUZZ_SECONDS=3600 ONLY="request http")
+	fuzz/run.sh $(FUZZ_SECONDS) $(ONLY)
+
 blackbox: build ## real processes: outages, crashes, faults, hostile bytes; the tour; does the benchmark run
 	$(BLACKBOX) --test blackbox
 	$(BLACKBOX) --test faults -- --test-threads 1
 	python3 compat/tour.py --binary $(GYRE)
 	python3 compat/operations.py --binary $(GYRE)
+	python3 compat/hostile.py --binary $(GYRE)
 	python3 benches/side_by_side.py --binary $(GYRE) --quick --only set,get --pipelines 16 --out $(TARGET)/bench-quick
 	python3 benches/frameworks.py --binary $(GYRE) --quick
 
@@ -97,6 +104,7 @@ compat: build ## the same replies as redis-server; existing Redis clients agains
 	python3 compat/moving.py --binary $(GYRE)
 	python3 compat/copies.py --binary $(GYRE)
 	python3 compat/secure.py --binary $(GYRE)
+	python3 compat/rotation.py --binary $(GYRE)
 	python3 compat/web.py --binary $(GYRE)
 
 seeing: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus

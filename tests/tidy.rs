@@ -31,6 +31,7 @@ const SOURCES: &[&str] = &[
     "src",
     "tests",
     "benches",
+    "fuzz",
     "compat/rust",
     "scripts",
 ];

@@ -1,0 +1,29 @@
+//! Any rows, records and changes that peers send of one key: they are merged, compared and read.
+#![no_main]
+
+use std::hint::black_box;
+
+use gyre_cluster::message::Message;
+use gyre_fuzz::{KEY, Key, parts};
+use gyre_storage::{KeyRef, Record};
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|input: &[u8]| {
+    let (mut key, name) = (Key::default(), KeyRef::new(0, KEY));
+    for bytes in parts(input) {
+        match Message::decode(bytes) {
+            Ok(Message::Apply { row, .. } | Message::Change { row, .. } | Message::Entrust { row, .. }) => {
+                black_box(key.0.covers(&row));
+                key.0.add(&row);
+            }
+            Ok(Message::Found { record, .. } | Message::Repair { record, .. }) => {
+                black_box(record.rows_missing_in(&key.0, name).count());
+                record.each_row(name, |row| drop(black_box(Record::of_row(row))));
+                key.0 = key.0.merge(&record);
+            }
+            Ok(Message::Modify { modify, .. }) => drop(key.modify(&modify)),
+            _ => break,
+        }
+    }
+    key.read();
+});

@@ -1,0 +1,28 @@
+#!/bin/bash
+# fuzz/run.sh SECONDS [TARGET …]: builds the targets with the stable toolchain, and runs each for so long.
+#
+# Each begins with its part of seeds.tar.xz, and with what earlier runs have left in corpus/. An input that fails is left in
+# artifacts/; the target's program, given that file, fails again. With 0 seconds only what is there is run.
+set -euo pipefail
+seconds=$1
+shift
+built=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/fuzz")
+cd "$(dirname "$0")"
+
+# What cargo-fuzz passes, without a sanitizer. With --target build scripts are spared it.
+host=$(rustc --print host-tuple)
+flags="--cfg fuzzing -Cpasses=sancov-module"
+for coverage in level=4 inline-8bit-counters pc-table trace-compares; do
+  flags+=" -Cllvm-args=-sanitizer-coverage-$coverage"
+done
+RUSTFLAGS=$flags cargo build --release --target "$host" --target-dir "$built"
+
+mkdir -p corpus
+tar -xf seeds.tar.xz -C corpus
+if ((seconds > 0)); then limit=-max_total_time=$seconds; else limit=-runs=0; fi
+for target in ${@:-$(basename -s .rs fuzz_targets/*.rs)}; do
+  echo "== $target"
+  mkdir -p "corpus/$target" "artifacts/$target"
+  "$built/$host/release/$target" "corpus/$target" "$limit" -max_len=4096 -timeout=60 -verbosity=0 -print_funcs=0 \
+    -print_final_stats=1 -artifact_prefix="artifacts/$target/"
+done
