@@ -97,7 +97,7 @@ impl Transaction {
     ) -> Result<(), CommandError> {
         let (keys, mut far) = (Vec::from_iter(keys), Vec::new());
         for some in keys.chunks(TOUCHED_MAX) {
-            cx.node().store.touch(some.iter().copied());
+            cx.node().store.touch(some.iter().map(KeyRef::hash64));
             far.extend(some.iter().copied().filter(|key| !self.has_at_hand(cx, *key)));
         }
         if !far.is_empty() {

@@ -12,7 +12,6 @@ pub mod long;
 pub mod mailbox;
 pub mod node;
 pub mod plane;
-pub mod reads;
 pub mod room;
 pub mod shell;
 mod start;

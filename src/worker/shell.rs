@@ -15,7 +15,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
-use gyre_storage::{Batch, Cell, Extent, Hlc, KeyRef, Record, Row, SlotSet, Store, Version};
+use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, SlotSet, Store, Version};
 use slab::Slab;
 use tokio::sync::oneshot;
 
@@ -23,7 +23,6 @@ use crate::peer::outbox::Outboxes;
 use crate::worker::locks::Waiter;
 use crate::worker::long::{LONG_BYTES, LongRow};
 use crate::worker::node::Node;
-use crate::worker::reads::SoonReads;
 
 /// Tags with this bit set are answers to tasks; the others are commands of sessions.
 const TASK: u64 = 1 << 63;
@@ -134,8 +133,6 @@ pub struct Shell {
     pub locked: Vec<(OpId, u64)>,
     /// Writes that no replica will answer any more, with how many have them.
     pub settled: Vec<(Tag, usize)>,
-    /// Reads put off until the turn ends.
-    pub soon_reads: SoonReads,
     /// How many read-modify-writes this turn has begun, here or by sending them to their primaries.
     modifies: usize,
     /// What became of the last read here.
@@ -166,7 +163,6 @@ impl Shell {
             finished: Vec::new(),
             locked: Vec::new(),
             settled: Vec::new(),
-            soon_reads: SoonReads::default(),
             modifies: 0,
             found: Found::Nothing,
             disk_reads: Vec::new(),
@@ -209,10 +205,7 @@ impl Shell {
 
     /// Whether anything is left to do before the turn may end.
     pub fn is_idle(&self) -> bool {
-        self.finished.is_empty()
-            && self.locked.is_empty()
-            && self.soon_reads.is_empty()
-            && self.applying.is_empty()
+        self.finished.is_empty() && self.locked.is_empty() && self.applying.is_empty()
     }
 }
 
@@ -338,16 +331,6 @@ impl coordinator::Shell for Shell {
         }
     }
 
-    fn read_soon(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        self.modifies += 1;
-        if key.extent != Extent::Ready {
-            // It could not be had at once.
-            return self.read(ticket, key);
-        }
-        self.soon_reads.push(ticket, key);
-        None
-    }
-
     fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
         self.scans.push((ticket, *range));
     }
@@ -362,6 +345,17 @@ impl coordinator::Shell for Shell {
 
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
         self.node.locks.lock(key_hash, Waiter { worker: self.worker, op }, claim)
+    }
+
+    fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
+        self.modifies += 1;
+        match self.lock(key_hash, op, claim) {
+            Lock::Taken => {
+                self.locked.push((op, key_hash));
+                Lock::Queued
+            }
+            other => other,
+        }
     }
 
     fn withhold(&mut self, key_hash: u64) {

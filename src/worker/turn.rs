@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::{Shell as _, Ticket, WITHHELD_FOR_MAX};
+use gyre_cluster::coordinator::{Ticket, WITHHELD_FOR_MAX};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::Databases;
@@ -54,7 +54,6 @@ impl Worker {
                 self.deliver(turn);
                 self.clients.resume(turn);
                 grant_locks(turn);
-                read_together(turn);
                 commit(turn);
             });
             if self.nothing_left() {
@@ -161,27 +160,13 @@ impl Worker {
     }
 }
 
+/// Lets those go on that have got a lock. Each reads its key next: some at a time wait for memory together.
 fn grant_locks(turn: &mut Turn<'_>) {
-    for (op, key_hash) in std::mem::take(&mut turn.shell.locked) {
-        turn.core.locked(turn.shell, turn.now, op, key_hash);
-    }
-}
-
-/// Does the reads that were put off, some at a time.
-fn read_together(turn: &mut Turn<'_>) {
-    let mut reads = std::mem::take(&mut turn.shell.soon_reads);
-    for chunk in reads.chunks(TOUCHED_MAX) {
-        turn.node.store.touch(chunk.clone().map(|(_, key)| key));
-        for (ticket, key) in chunk {
-            // Otherwise it comes from the disk.
-            if let Some(record) = turn.shell.read(ticket, key) {
-                turn.core.local_record(turn.shell, turn.now, ticket, Some(record));
-            }
+    for some in std::mem::take(&mut turn.shell.locked).chunks(TOUCHED_MAX) {
+        turn.node.store.touch(some.iter().map(|(_, key_hash)| *key_hash));
+        for &(op, key_hash) in some {
+            turn.core.locked(turn.shell, turn.now, op, key_hash);
         }
-    }
-    reads.clear();
-    if turn.shell.soon_reads.is_empty() {
-        turn.shell.soon_reads = reads;
     }
 }
 

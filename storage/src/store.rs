@@ -255,10 +255,10 @@ impl Store {
         self.changes.add(iter::once(Change { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
-    /// Says that these keys are about to be read, at most [`TOUCHED_MAX`] at a time: they then wait for memory together
+    /// Says that keys of these hashes are about to be read, at most [`TOUCHED_MAX`] at a time: they then wait for memory together
     /// instead of one after the other. Changes nothing but the time that takes.
-    pub fn touch<'a>(&self, keys: impl Iterator<Item = KeyRef<'a>> + Clone) {
-        self.cache.touch(keys.map(|key| key.hash64()));
+    pub fn touch(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        self.cache.touch(hashes);
     }
 
     /// The newest row of each cell of `key`, or [as many as are wanted](Extent). May touch the disk.

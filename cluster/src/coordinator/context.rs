@@ -1,11 +1,11 @@
 //! What operations see of their coordinator: its settings, its peers, its clock, timers and counters.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
+use hashbrown::HashTable;
 
 use super::peers::Peers;
 use super::replicas::Replicas;
@@ -82,7 +82,7 @@ pub(crate) struct Environment {
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
     /// The last read-modify-write that waits for the lock of a key, by the key's hash: others may [join](super::modify) it.
-    pub(crate) waiting: BTreeMap<u64, OpId>,
+    pub(crate) waiting: HashTable<(u64, OpId)>,
     /// Operations that have ended with one they had joined, to be told.
     pub(crate) ended: Vec<(OpId, Outcome)>,
 }
@@ -106,7 +106,7 @@ impl Environment {
             peers: Peers::default(),
             latency: Latency::default(),
             statistics: Statistics::default(),
-            waiting: BTreeMap::new(),
+            waiting: HashTable::new(),
             ended: Vec::new(),
         };
         env.update_live();

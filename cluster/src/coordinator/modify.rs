@@ -176,7 +176,7 @@ impl ModifyOp {
         let request = cx.op.request(self.round);
         let needs_value = self.acceptors.is_none() || self.modify.modify().needs_value();
         let ticket = if needs_value { Ticket::Op(request) } else { Ticket::Versions(request) };
-        match cx.shell.read_soon(ticket, cx.key) {
+        match cx.shell.read(ticket, cx.key) {
             Some(record) => self.recalled(cx, record),
             None => Action::Wait,
         }
@@ -451,18 +451,21 @@ impl ModifyOp {
         let place = self.replicas.index_of(cx.env.config.node).unwrap_or(self.replicas.len());
         let claim = Claim::of_change(cx.env.config.node, place, Waits::All);
         let key_hash = cx.key.hash64();
-        if cx.shell.lock(key_hash, cx.op, claim) == Lock::Taken {
+        if cx.shell.lock_soon(key_hash, cx.op, claim) == Lock::Taken {
             return self.locked(cx);
         }
-        cx.env.waiting.insert(key_hash, cx.op);
+        cx.env
+            .waiting
+            .entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash)
+            .insert((key_hash, cx.op));
         Action::Wait
     }
 
     /// It takes no others along any more.
     fn stop_waiting(&self, cx: &mut Context<'_>) {
         let key_hash = cx.key.hash64();
-        if cx.env.waiting.get(&key_hash) == Some(&cx.op) {
-            cx.env.waiting.remove(&key_hash);
+        if let Ok(own) = cx.env.waiting.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {
+            own.remove();
         }
     }
 

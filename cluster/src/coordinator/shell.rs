@@ -175,12 +175,6 @@ pub trait Shell {
     /// not be in it.
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
 
-    /// As [`read`](Shell::read), but may be put off until other inputs of the turn were taken in, so that many reads wait for
-    /// memory together: `None` then means that, too.
-    fn read_soon(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        self.read(ticket, key)
-    }
-
     /// Reads one page of live keys; [`scanned`](super::Coordinator::scanned) follows.
     fn scan(&mut self, ticket: Ticket, range: &ScanRange);
 
@@ -194,6 +188,12 @@ pub trait Shell {
     /// Takes the lock of all keys that hash to `key_hash`, shared by the workers of this node, or [queues](Lock::Queued) for it, first
     /// come, first served.
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock;
+
+    /// As [`lock`](Shell::lock), for a change that this node leads. A lock that is free may be granted only when the turn's other inputs
+    /// were taken in: those of the same key join the change meanwhile, and those of others wait for memory together with it.
+    fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
+        self.lock(key_hash, op, claim)
+    }
 
     /// Rows of a transaction are about to be stored under this lock, which is held. Until it is given back, [reads](Shell::read) of the key wait,
     /// for [`WITHHELD_FOR_MAX`](super::WITHHELD_FOR_MAX) at most: whoever is shown these rows finds those of the other keys, too.

@@ -206,7 +206,7 @@ fn take_messages(
 ) -> Result<(), String> {
     let messages: Vec<_> = arrived.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
     let read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_read());
-    turn.node.store.touch(read);
+    turn.node.store.touch(read.map(|key| key.hash64()));
     for (incoming, message) in arrived.iter().zip(messages) {
         take_message(turn, incoming, message, peer, direction)?;
     }

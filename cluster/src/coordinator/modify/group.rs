@@ -67,8 +67,8 @@ impl Coordinator {
         (modify, levels, replicas): (&Modify<'_>, Levels, Replicas),
     ) {
         let key = key.to(Extent::Ready);
-        let waiting = self.env.waiting.get(&key.hash64()).copied().filter(|_| taken_over.is_none());
-        if let Some(first) = waiting
+        if let Some(&(_, first)) = self.env.waiting.find(key.hash64(), |(hash, _)| *hash == key.hash64())
+            && taken_over.is_none()
             && self.overload().is_none()
             && self.may_join(first, key, (modify, levels, replicas))
         {
