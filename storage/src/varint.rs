@@ -16,7 +16,15 @@ pub const fn length(value: u64) -> usize {
 }
 
 /// Takes an integer off the front; refuses one that is cut, or not in its shortest form.
+#[inline]
 pub fn take(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    match bytes {
+        [byte @ ..0x80, rest @ ..] => Some((u64::from(*byte), rest)),
+        _ => take_long(bytes),
+    }
+}
+
+fn take_long(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (mut value, mut rest) = (0u64, bytes);
     for shift in (0..u64::BITS).step_by(7) {
         let (&byte, after) = rest.split_first()?;

@@ -103,14 +103,15 @@ impl Item for Scored {
 
 impl Key for Scored {
     fn spread(&self) -> u64 {
-        self.0.value().try_into().map_or(0, u64::from_be_bytes)
+        // The score is last: the name before it need not be looked at.
+        self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
 }
 
 impl Ord for Scored {
     fn cmp(&self, other: &Scored) -> Ordering {
         // Scores are stored as keys that sort.
-        self.0.value().cmp(other.0.value()).then_with(|| self.0.name().cmp(other.0.name()))
+        self.spread().cmp(&other.spread()).then_with(|| self.0.name().cmp(other.0.name()))
     }
 }
 

@@ -95,6 +95,8 @@ mod tests {
         prop_oneof![
             9 => long.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
             1 => prop::collection::vec(any::<u8>(), 0..4),
+            // Around the length that takes a second byte.
+            1 => (0..4_u8, 114..118_usize).prop_map(|(byte, count)| [vec![0x40, 0, 0, 0], vec![byte; count]].concat()),
         ]
     }
 
