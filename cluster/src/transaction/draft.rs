@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use gyre_storage::{Extent, KeyRef, KeysPage, LiveKey, Record, SlotSet, UnixMillis, Version, parse_integer};
+use gyre_storage::{
+    Cell, Extent, KeyRef, KeysPage, LiveKey, Record, SlotSet, UnixMillis, Version, parse_integer,
+};
 use hashbrown::HashTable;
 
 use super::Part;
@@ -86,11 +88,12 @@ impl Draft {
         if let Some(row) = change.row {
             let version = (around.stamp)(drafted.present.newest_version());
             let row = row.row(key, version);
-            drafted.present.add(&row);
-            if drafted.present.is_plain() {
-                // That is just this row.
-                drafted.rows = drafted.present.clone();
+            if row.cell == Cell::Register {
+                // All that was before it is void, and need not be stored.
+                drafted.rows = Record::of_row(&row);
+                drafted.present = drafted.rows.clone();
             } else {
+                drafted.present.add(&row);
                 drafted.rows.add(&row);
             }
         }
@@ -206,6 +209,16 @@ mod tests {
         assert_eq!(after[2].elements().unwrap().len(Kind::Set), 2);
         assert!(after[1] == held[1] && parts[1].rows.is_absent());
         assert!(parts.iter().zip(&held).all(|(part, held)| part.seen == held.digest()));
+    }
+
+    #[test]
+    fn what_a_transaction_has_overwritten_is_not_stored() {
+        let (mut draft, key) = (Draft::default(), KeyRef::new(0, b"n"));
+        draft.read(key, of(b"5"));
+        run(&mut draft, b"n", &Modify::Add { delta: 2 }).unwrap();
+        run(&mut draft, b"n", &set(b"1")).unwrap();
+        let cells: Vec<_> = draft.into_parts()[0].rows.rows(key).map(|row| row.cell).collect();
+        assert_eq!(cells, [gyre_storage::Cell::Register]);
     }
 
     #[test]
