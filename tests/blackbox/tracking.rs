@@ -132,10 +132,13 @@ fn what_transactions_and_scripts_read_is_tracked() {
 #[test]
 fn a_reply_that_is_old_when_it_comes_is_followed_by_its_invalidation() {
     let cluster = Cluster::start(1);
-    let mut reader = Tracker::connect(&cluster, 0, "");
-    reader.0.send_raw(b"MULTI\r\nGET k\r\nSET k 1\r\nEXEC\r\n").unwrap();
-    while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
-    assert_eq!(reader.told(), ["k"]);
+    for begin in ["CLIENT TRACKING ON\r\nMULTI", "MULTI\r\nCLIENT TRACKING ON"] {
+        let mut reader = Tracker(cluster.client(0));
+        reader.0.run("HELLO 3");
+        reader.0.send_raw(format!("{begin}\r\nGET k\r\nSET k 1\r\nEXEC\r\n").as_bytes()).unwrap();
+        while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
+        assert_eq!(reader.told(), ["k"], "{begin}");
+    }
 }
 
 #[test]

@@ -58,8 +58,13 @@ pub async fn tracking(cx: &Context, args: &Arguments) -> Answer {
     while is_on && !cx.shared().copies.lock().is_informed() && begun.elapsed() < patience {
         tokio::time::sleep(LOOK_EVERY).await;
     }
-    if cx.connection().is_some() {
+    if let Some(connection) = cx.connection() {
         cx.shared().copies.lock().listen(cx.reader(), prefixes);
+        let session = &mut *connection.session.borrow_mut();
+        if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
+            // The EXEC under way, which runs alone, brings the first copies.
+            tracking.last_kept = Some(session.pipeline.next_sequence().wrapping_sub(1));
+        }
     }
     Ok(Reply::Ok)
 }
