@@ -11,7 +11,7 @@ use std::time::Duration;
 use gyre_cluster::channels::Kind;
 use gyre_collections::stream;
 use gyre_protocol::{Args, Reply, integer};
-use gyre_storage::{Cell, Extent, KeyRef, Place, Record, StorageError, Store, UnixMillis};
+use gyre_storage::{Cell, ExpiryCursor, Extent, KeyRef, Place, Record, StorageError, Store, UnixMillis};
 
 use crate::client::channels;
 use crate::client::commands::Context;
@@ -28,8 +28,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 const LOOK_EVERY_IDLE: Duration = Duration::from_secs(1);
 /// What is told of a consumer that there was not before.
 const NEW_CONSUMER: &str = "xgroup-createconsumer";
-/// So many that have expired are looked at. Those beyond are not told of if they are swept before.
-const EXPIRED_MAX: usize = 10_000;
+/// So many that have expired are looked at at a time.
+const EXPIRED_MAX: usize = 1_000;
 
 /// A key that a command may change.
 #[derive(Debug, PartialEq, Eq)]
@@ -190,18 +190,22 @@ pub async fn tell_expired(worker: Rc<Worker>, shared: Arc<Shared>) {
         let is_published = chosen.are_any() && chosen.has('x');
         let is_wanted = is_published || worker.node().store.are_changes_asked();
         tokio::time::sleep(if is_wanted { LOOK_EVERY } else { LOOK_EVERY_IDLE }).await;
-        let (since, now) = (std::mem::replace(&mut told, worker.now().wall), worker.now().wall);
+        let now = worker.now().wall;
+        let mut next = Some(ExpiryCursor::at(std::mem::replace(&mut told, now)));
         if !is_wanted && !worker.node().store.are_changes_asked() {
             continue;
         }
-        let store = Arc::clone(&worker.node().store);
-        // A store that fails says so elsewhere.
-        let expired = blocking(move || expired(&store, since, now)).await.unwrap_or_default();
-        for (db, key) in expired {
-            worker.node().store.note_expired(KeyRef::new(db, &key));
-            if is_published && leads(&worker, KeyRef::new(db, &key)) {
-                for (channel, message) in posts(chosen, (db, &key), "expired") {
-                    post(&worker, &shared, &channel, &message).await;
+        while let Some(cursor) = next {
+            let store = Arc::clone(&worker.node().store);
+            // A store that fails says so elsewhere.
+            let (keys, behind) = blocking(move || expired(&store, cursor, now)).await.unwrap_or_default();
+            next = behind;
+            for (db, key) in keys {
+                worker.node().store.note_expired(KeyRef::new(db, &key));
+                if is_published && leads(&worker, KeyRef::new(db, &key)) {
+                    for (channel, message) in posts(chosen, (db, &key), "expired") {
+                        post(&worker, &shared, &channel, &message).await;
+                    }
                 }
             }
         }
@@ -219,14 +223,17 @@ pub fn tell_evicted(worker: &Rc<Worker>, shared: &Arc<Shared>, db: u8, key: &[u8
     }
 }
 
-/// The keys that have expired behind `since`, up to `now`.
+/// Keys, each with its database.
+type Keys = BTreeSet<(u8, Vec<u8>)>;
+
+/// The next keys behind `cursor` that have expired at `now`, and where to go on if there may be more.
 fn expired(
     store: &Store,
-    since: UnixMillis,
+    cursor: ExpiryCursor,
     now: UnixMillis,
-) -> Result<BTreeSet<(u8, Vec<u8>)>, StorageError> {
-    let mut expired = BTreeSet::new();
-    for due in store.expired(now, EXPIRED_MAX)?.into_iter().filter(|due| due.expiry > since) {
+) -> Result<(Keys, Option<ExpiryCursor>), StorageError> {
+    let (mut expired, (dues, next)) = (Keys::new(), store.expired_behind(cursor, now, EXPIRED_MAX)?);
+    for due in dues {
         let record = store.read(KeyRef::new(due.db, &due.key).to(Extent::HEAD))?;
         // The key may have been written or deleted since.
         let present = match due.cell {
@@ -240,7 +247,7 @@ fn expired(
             expired.insert((due.db, due.key));
         }
     }
-    Ok(expired)
+    Ok((expired, next))
 }
 
 /// Whether this node is the first live one of the key's replicas.
@@ -343,7 +350,8 @@ mod tests {
         }
         write(b"b", 2, Some(b"v"), None);
         write(b"c", 2, None, None);
-        let expired = |since, now| expired(&store, UnixMillis(since), UnixMillis(now)).unwrap();
+        let expired =
+            |since, now| expired(&store, ExpiryCursor::at(UnixMillis(since)), UnixMillis(now)).unwrap().0;
         assert_eq!(expired(400, 499), BTreeSet::new());
         assert_eq!(expired(499, 600), BTreeSet::from([(0, b"a".to_vec())]));
         assert_eq!(expired(600, 700), BTreeSet::new());

@@ -20,6 +20,17 @@ pub struct Due {
     pub version: Version,
 }
 
+/// A place in the expiry index: where [`Store::expired_behind`](crate::Store::expired_behind) goes on.
+#[derive(Clone, Debug)]
+pub struct ExpiryCursor(pub(crate) Vec<u8>);
+
+impl ExpiryCursor {
+    /// Behind all entries that are due at `now`.
+    pub fn at(now: UnixMillis) -> ExpiryCursor {
+        ExpiryCursor(now.0.saturating_add(1).to_be_bytes().to_vec())
+    }
+}
+
 /// The first `limit` entries behind the entry `after` that are due at `now`, earliest first, and the last of them as
 /// stored (`after` if there is none).
 pub(crate) fn due(

@@ -44,7 +44,7 @@ pub use elements::{
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
 pub use error::StorageError;
-pub use expiry::Due;
+pub use expiry::{Due, ExpiryCursor};
 pub use hints::{ExpiryPass, Hint, HintCounts, HintStats};
 pub use key::{Extent, KeyRef, SLOTS, Slot};
 pub use options::{FsyncPolicy, Memtable, StoreOptions};

@@ -14,7 +14,7 @@ use crate::changes::{Change, ChangeLog, Changes};
 use crate::engine::memory::{Memory, MemoryDisk};
 use crate::engine::{Engine, Tier};
 use crate::error::StorageError;
-use crate::expiry::{self, Due};
+use crate::expiry::{self, Due, ExpiryCursor};
 use crate::family::Family;
 use crate::hints::HintTallies;
 use crate::horizon::{self, Horizons};
@@ -408,6 +408,18 @@ impl Store {
     /// at. An entry names a row that was written with that expiry; newer rows of the cell may have replaced it since.
     pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<Due>, StorageError> {
         Ok(expiry::due(self.engine.as_ref(), Vec::new(), now, limit)?.0)
+    }
+
+    /// As [`Store::expired`], of the entries behind `cursor`; and where to go on, if there may be more that are due.
+    pub fn expired_behind(
+        &self,
+        cursor: ExpiryCursor,
+        now: UnixMillis,
+        limit: usize,
+    ) -> Result<(Vec<Due>, Option<ExpiryCursor>), StorageError> {
+        let (due, last) = expiry::due(self.engine.as_ref(), cursor.0, now, limit)?;
+        let next = (due.len() == limit).then_some(ExpiryCursor(last));
+        Ok((due, next))
     }
 
     /// Up to which version database `db` was flushed; [`Version::ZERO`] if never.

@@ -1,6 +1,6 @@
 //! Publish and subscribe: whoever listens gets every message, at whichever node it is.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use crate::support::client::encode;
@@ -342,4 +342,17 @@ fn what_becomes_of_keys_is_told_at_every_node_once() {
     told("brief", &["expired"]);
     clients[2].run("INCR n");
     told("n", &["incrby"]);
+}
+
+#[test]
+fn keys_that_expire_are_told_of_however_many_wait_to_be_swept() {
+    const KEYS: usize = 12_000;
+    let cluster =
+        Cluster::start_with(1, &["--notify-keyspace-events", "Ex", "--ttl-sweep-interval", "86400"]);
+    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
+    change(&mut listener, "SUBSCRIBE __keyevent@0__:expired", 1);
+    let lines: Vec<String> = (0..KEYS).map(|key| format!("SET {key} v PX 1000")).collect();
+    lines.chunks(500).for_each(|some| drop(client.pipeline(some)));
+    let told: BTreeSet<String> = (0..KEYS).map(|_| next(&mut listener).remove(2).text()).collect();
+    assert_eq!(told.len(), KEYS);
 }
