@@ -10,7 +10,7 @@ pub mod connections;
 pub mod session;
 
 mod access;
-mod acl;
+pub mod acl;
 
 pub mod table;
 pub mod tracking;

@@ -21,7 +21,7 @@ use gyre_storage::{Extent, KeyRef, TOUCHED_MAX, UnixMillis, Version};
 use hashbrown::HashMap;
 use tokio::sync::oneshot;
 
-use crate::client::acl::users::{USERS, USERS_DB};
+use crate::client::acl::users::has_users;
 use crate::client::channels;
 use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, Context};
@@ -326,7 +326,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         written = draft.written().map(|(key, ..)| key.clone()).collect();
         match commit(&cx, draft, is_fresh, held).await {
             Outcome::Committed => {
-                if written.iter().any(|key| (key.key().db, key.key().key) == (USERS_DB, USERS)) {
+                if written.iter().any(|key| has_users(key.key().db, key.key().key)) {
                     errands::renew_users_everywhere(&cx).await;
                 }
                 for Post { kind, channel, message } in transaction.posts.take() {

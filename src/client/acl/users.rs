@@ -36,6 +36,11 @@ const RETRY_EVERY: Duration = Duration::from_millis(10);
 /// A stand-in may know of no user, so only replicas are asked.
 const LEVEL: Level = Level::strict(Consistency::Quorum);
 
+/// Whether this is the key that has all users.
+pub fn has_users(db: u8, key: &[u8]) -> bool {
+    (db, key) == (USERS_DB, USERS)
+}
+
 /// The users as this node knows them.
 pub struct Users {
     all: ArcSwap<ByName>,

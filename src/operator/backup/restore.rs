@@ -11,7 +11,7 @@ use redis::{Connection, RedisError, Value};
 
 use super::contents::now;
 use super::{Backup, BackupError, MANIFEST, down, number};
-use crate::client::commands::gyre::backup::has_users;
+use crate::client::acl::users::has_users;
 use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
 use crate::operator::status::{Target, field, json};

@@ -16,7 +16,6 @@ use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, SLOTS, Store};
 use tokio::task::{spawn_blocking, spawn_local};
 
-use crate::client::acl::users::{USERS, USERS_DB};
 use crate::client::commands::context::unexpected;
 use crate::client::commands::options::integer;
 use crate::client::commands::words::{number, refusal};
@@ -125,11 +124,6 @@ pub fn forgotten(node: &Node) -> Reply {
     let horizon = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // So long a deletion may have been under way when the backup was taken, as purging reckons.
     number(horizon.saturating_add(grace_ms / 6))
-}
-
-/// Whether this is the key that has all users.
-pub fn has_users(db: u8, key: &[u8]) -> bool {
-    (db, key) == (USERS_DB, USERS)
 }
 
 /// `GYRE RESTORE key database rows`, which are an [encoded](Record::encoded) record. Nil if the database was flushed since.
