@@ -65,21 +65,6 @@ impl Pace {
     }
 }
 
-/// Whom an outcome is for.
-pub enum Receiver {
-    /// A command of a session.
-    Session {
-        /// The session's place.
-        index: u32,
-        /// The command's sequence number.
-        sequence: u32,
-    },
-    /// A task that waits for it.
-    Task(oneshot::Sender<Outcome>),
-    /// Nobody any more.
-    Gone,
-}
-
 /// What became of a read here, as far as is known at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
@@ -127,8 +112,8 @@ pub struct Shell {
     pub batch: Batch,
     /// What each of them, and of its hints, was for.
     pub applying: Vec<Applying>,
-    /// Outcomes to deliver.
-    pub finished: Vec<(Tag, Outcome)>,
+    /// Outcomes to deliver to sessions, each with the session's place and the command's sequence number.
+    pub finished: Vec<((u32, u32), Outcome)>,
     /// Operations of this worker that have got the lock they waited for.
     pub locked: Vec<(OpId, u64)>,
     /// Writes that no replica will answer any more, with how many have them.
@@ -181,15 +166,6 @@ impl Shell {
     pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<Outcome>) {
         let (sender, receiver) = oneshot::channel();
         (Tag(TASK | self.tasks.insert(sender) as u64), receiver)
-    }
-
-    /// Whom the outcome of `tag` is for. To be asked once for each tag: a task's place is another's after that.
-    pub fn receiver(&mut self, tag: Tag) -> Receiver {
-        if let Some((index, sequence)) = session_of(tag) {
-            return Receiver::Session { index, sequence };
-        }
-        let key = usize::try_from(tag.0 & !TASK).unwrap_or(usize::MAX);
-        self.tasks.try_remove(key).map_or(Receiver::Gone, Receiver::Task)
     }
 
     /// Whether the turn has begun so many read-modify-writes that their next hop should not wait for more.
@@ -373,7 +349,13 @@ impl coordinator::Shell for Shell {
     }
 
     fn finish(&mut self, tag: Tag, outcome: Outcome) {
-        self.finished.push((tag, outcome));
+        if let Some(command) = session_of(tag) {
+            return self.finished.push((command, outcome));
+        }
+        // A task hears at once: what memory has answered it goes on with, and waits for no turn to end. One that is gone needs nothing.
+        if let Some(task) = self.tasks.try_remove(usize::try_from(tag.0 & !TASK).unwrap_or(usize::MAX)) {
+            drop(task.send(outcome));
+        }
     }
 
     fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {

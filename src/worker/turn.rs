@@ -10,7 +10,7 @@ use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::Databases;
 use gyre_storage::{Extent, KeyRef, ReadBack, Record, SlotSet, StorageError, TOUCHED_MAX};
 
-use crate::worker::shell::{Applying, DiskRead, Receiver, session_of, wants_versions};
+use crate::worker::shell::{Applying, DiskRead, session_of, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Turn, Worker, long, storekeeping};
 
@@ -86,18 +86,11 @@ impl Worker {
         !self.clients.may_resume() && self.state.borrow().shell.is_idle()
     }
 
-    /// Hands outcomes to whom they are for.
+    /// Hands outcomes to the sessions that they are for.
     fn deliver(&self, turn: &mut Turn<'_>) {
         let mut finished = std::mem::take(&mut turn.shell.finished);
-        for (tag, outcome) in finished.drain(..) {
-            match turn.shell.receiver(tag) {
-                Receiver::Session { index, sequence } => {
-                    self.clients.complete(index, sequence, &outcome, turn);
-                }
-                // A task that is gone needs no outcome.
-                Receiver::Task(sender) => drop(sender.send(outcome)),
-                Receiver::Gone => {}
-            }
+        for ((index, sequence), outcome) in finished.drain(..) {
+            self.clients.complete(index, sequence, &outcome, turn);
         }
         if turn.shell.finished.is_empty() {
             turn.shell.finished = finished;
@@ -223,13 +216,20 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
         for (read, found) in found {
             match found {
                 Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
-                Some(Some(record)) if turn.node.locks.is_withheld(read.key.key().hash64()) => {
-                    tokio::task::spawn_local(show_later(Rc::clone(&worker), read, record));
-                }
-                found => turn.core.local_record(turn.shell, turn.now, read.ticket, found.flatten()),
+                found => show(turn, read, found.flatten()),
             }
         }
     });
+}
+
+/// Hands in what was `found` on the disk, once its key is not withheld.
+fn show(turn: &mut Turn<'_>, read: DiskRead, found: Option<Record>) {
+    match found {
+        Some(record) if turn.node.locks.is_withheld(read.key.key().hash64()) => {
+            tokio::task::spawn_local(show_later(Rc::clone(turn.worker), read, record));
+        }
+        found => turn.core.local_record(turn.shell, turn.now, read.ticket, found),
+    }
 }
 
 /// `record` may have rows of a transaction that too few nodes have stored yet.
@@ -253,9 +253,9 @@ async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
         noted(blocking(move || store.warm(key.key())).await, "load a large collection");
         return;
     }
-    let read = blocking(move || noted(store.read(key.key()), "read from disk"));
-    let record = long::moving(&worker, ticket, || true, read).await;
-    worker.step(|turn| turn.core.local_record(turn.shell, turn.now, ticket, record));
+    let read = blocking(move || (noted(store.read(key.key()), "read from disk"), key));
+    let (found, key) = long::moving(&worker, ticket, || true, read).await;
+    worker.step(|turn| show(turn, DiskRead { ticket, key }, found));
 }
 
 async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
