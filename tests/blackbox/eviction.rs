@@ -37,27 +37,30 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     clients[0].run("CONSISTENCY ALL");
     fill(&mut clients[0], 0..1_000, |key, value| format!("SET k:{key} {value}"));
     fill(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
-    // The oldest, and only at this node.
-    clients[0].run("CONSISTENCY ONE");
-    (0..20).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
     clients.pop();
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);
-    set_everywhere(&mut clients, "max-data 500kb maxmemory-policy volatile-lfu");
-    eventually_equals("nothing may go", &true, || {
-        (0..20).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
-        clients.iter_mut().all(|client| info(client, "memory", "used_data") > 2_000_000)
-    });
-    set_everywhere(&mut clients, "maxmemory-policy allkeys-lfu");
+    // The oldest, and only at this node. It has told the other one by the time that it has weighed its keys.
+    clients[0].run("CONSISTENCY ONE");
+    for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "within max-data again")] {
+        (0..32).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
+        set_everywhere(&mut clients, &format!("max-data {limit} maxmemory-policy volatile-lfu"));
+        cluster.nodes[..2].iter().for_each(|node| node.wait_for_log(line));
+    }
+    assert!(info(&mut clients[0], "memory", "used_data") > 2_000_000);
+    set_everywhere(&mut clients, "max-data 500kb maxmemory-policy allkeys-lfu");
     eventually_equals("the keys fit", &true, || clients[1].run("DBSIZE").integer() < 500);
     set_everywhere(&mut clients, "max-data 0");
     cluster.nodes[2].restart();
     cluster.wait_formed();
     let mut returned = cluster.client(2);
     returned.run("CONSISTENCY ALL");
-    let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
     let left = existing(&mut returned, 0..2_000);
-    assert!((150..500).contains(&left) && evicted > 1_000, "{left} {evicted}");
+    assert!((150..500).contains(&left), "{left}");
+    eventually_equals("each is counted once", &2_000, || {
+        let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
+        evicted + existing(&mut returned, 0..2_000)
+    });
     assert_eq!(existing(&mut returned, 0..100), 100);
     assert_eq!(returned.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
 }
