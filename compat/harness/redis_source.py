@@ -34,6 +34,12 @@ EDITS = [
     # There is no MIGRATE.
     ("tests/unit/acl-v2.tcl", "        # Test migrate, which is marked with incomplete keys", "        if 0 {"),
     ("tests/unit/acl-v2.tcl", "        # Test SORT, which is marked with incomplete keys", "        }"),
+    # It counts on the order of two clients. Since 7.2 it waits for the first; else `$` may be the entry that is to come, and it hangs.
+    (
+        "tests/unit/type/stream-cgroups.tcl",
+        'STREAMS mystream "$"\n        r DEL mystream',
+        'STREAMS mystream "$"\n        wait_for_blocked_clients_count 1\n        r DEL mystream',
+    ),
     # It counts on a database that a case about streams has emptied.
     ("tests/unit/keyspace.tcl", "test {MOVE basic usage} {", "test {MOVE basic usage} {\n        r flushdb"),
 ]
