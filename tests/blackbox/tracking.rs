@@ -240,8 +240,12 @@ fn another_connection_is_told_instead() {
     reader.run("GET k");
     writer.run("FLUSHALL");
     hear(Reply::Null);
-    // Of RESP3 it needs no subscription, and who reads hears when the other is gone.
-    let mut other = cluster.client(0);
+}
+
+#[test]
+fn in_resp3_another_connection_needs_no_subscription_and_who_reads_hears_when_it_is_gone() {
+    let cluster = Cluster::start(2);
+    let (mut reader, mut other, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
     other.run("HELLO 3");
     let id = other.run("CLIENT ID").integer();
     reader.run("HELLO 3");
