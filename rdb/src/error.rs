@@ -24,7 +24,7 @@ pub enum Error {
     TooLarge { bytes_max: u64 },
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
-    #[error("it cannot be read: {0}")]
+    #[error("{0}")]
     Io(io::Error),
 }
 

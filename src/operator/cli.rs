@@ -279,7 +279,7 @@ fn repair_command() -> Command {
 
 fn import_command() -> Command {
     let source = Arg::new("source").value_name("SOURCE").required(true).help(
-        "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], a dump.rdb, an appendonly.aof, or the appendonlydir of Redis 7",
+        "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// with TLS), a dump.rdb, an appendonly.aof, or the appendonlydir of Redis 7",
     );
     let keep = Arg::new("keep").long("keep").action(ArgAction::SetTrue);
     target_command("import", "Bring all keys over from Redis")

@@ -1,6 +1,8 @@
 //! Keys come over from Redis's files, and go back. `compat/dumps.py` does the same with real servers.
 
 use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Output;
 
@@ -50,6 +52,7 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     let file = dir.path().join("dump.rdb");
     succeeded(&node.operate(&["export", file.to_str().unwrap()]));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside the file");
+    assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "others cannot read it");
     client.run("FLUSHALL");
     client.run("FUNCTION FLUSH");
     succeeded(&node.operate(&["import", file.to_str().unwrap()]));
@@ -105,6 +108,32 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
 }
 
 #[test]
+fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
+    let cluster = Cluster::start(1);
+    let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    let import = |name: &str| node.operate(&["import", at(name).to_str().unwrap()]);
+    append_only(&at("cut"), &["SET k 1 PXAT 4102444800000", "MULTI", "DEL k", "EXEC"]);
+    let whole = fs::read(at("cut")).unwrap();
+    fs::write(at("cut"), &whole[..whole.len() - 3]).unwrap();
+    append_only(&at("swaps"), &["SET k 1", "SWAPDB 0 1"]);
+    append_only(&at("next"), &["SET next 1"]);
+    fs::write(at("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
+    assert!(failure(&import("")).contains("cut: it ends too early"));
+    assert!(failure(&import("swaps")).contains("BGREWRITEAOF"));
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
+    succeeded(&import("cut"));
+    assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
+    // What stops the commands leaves no key that lives too long.
+    let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
+    lines.push("SELECT 99");
+    append_only(&at("stops"), &lines);
+    assert!(failure(&import("stops")).contains("database 99"));
+    assert_eq!(client.run("PEXPIRETIME other"), Reply::Integer(4_102_444_800_000));
+}
+
+#[test]
 fn what_cannot_come_over_is_named() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
@@ -119,6 +148,15 @@ fn what_cannot_come_over_is_named() {
     damaged[end] ^= 1;
     fs::write(&file, damaged).unwrap();
     assert!(failure(&node.operate(&["import", path])).contains("the checksum does not match"));
+    assert_eq!(
+        cluster.client(0).run("DBSIZE"),
+        Reply::Integer(0),
+        "any value may be the one that is damaged"
+    );
+    assert!(failure(&node.operate(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
+    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", mute.local_addr().unwrap());
+    assert!(failure(&node.operate(&["import", &url])).contains("does not answer in time"));
     let databases = ["import", DUMP];
     let mut small = Cluster::start_with(1, &["--databases", "2"]);
     small.wait_formed();

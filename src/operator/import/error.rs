@@ -19,10 +19,15 @@ pub enum ImportError {
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
     /// A directory that is none of an append-only file.
-    #[error("{}: there is no file there that ends in .manifest", directory.display())]
+    #[error("{}: there is no file there that ends in .manifest; name a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
     #[error("{}: --keep is for whole keys, and this file has commands", file.display())]
     KeepsCommands { file: PathBuf },
+    #[error("{}: it has SWAPDB, which Gyre has not; import it after BGREWRITEAOF, or a dump.rdb", file.display())]
+    Swaps { file: PathBuf },
+    /// Neither a URL nor a file.
+    #[error("{name}: No such file or directory. A server is named redis://HOST:PORT")]
+    NoSource { name: String },
     /// A command was not run, nor those behind it.
     #[error(
         "{reason}. The commands behind this one were not run: begin again with empty databases (FLUSHALL)"
@@ -35,7 +40,9 @@ pub enum ImportError {
 
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
-        ImportError::Server { name: name.to_string(), reason: error.to_string() }
+        let late = "it does not answer in time; with rediss://, does that port speak TLS?";
+        let reason = if error.is_timeout() { late.to_string() } else { error.to_string() };
+        ImportError::Server { name: name.to_string(), reason }
     }
 
     pub(super) fn file(file: &Path, error: impl Into<gyre_rdb::Error>) -> ImportError {

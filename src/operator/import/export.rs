@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -35,7 +36,9 @@ fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
     let name = format!("{}:{}", target.host, target.port);
     let mut connection = sink::connect(target)?;
     let io = ImportError::io(path);
-    let mut file = Writer::new(BufWriter::new(File::create(path).map_err(&io)?)).map_err(&io)?;
+    // It has all keys: it is for its owner alone.
+    let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    let mut file = Writer::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
     for library in libraries(&mut connection) {
         file.library(&library).map_err(&io)?;
     }

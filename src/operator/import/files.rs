@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
 use gyre_rdb::{Commands, Entry, Item, Value, dump};
+use indicatif::ProgressBar;
 use redis::{ConnectionLike, Value as Reply};
 
 use super::replay::Replay;
@@ -17,25 +18,28 @@ const KEY_BYTES_MAX: u64 = 4 << 30;
 /// So much of a file is read at once.
 const BUFFER_BYTES: usize = 256 << 10;
 
-const TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
+const TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
 
-/// Brings over what is in the file at `path`, or in the files of the directory.
+/// Brings over what is in the file at `path`, or in the files of the directory. All is read twice: of a file that is damaged nothing is written.
 pub(super) fn import(target: &Target, path: &Path, keeps: bool) -> Result<Tally, ImportError> {
     let files = if path.is_dir() { listed(path)? } else { vec![path.to_path_buf()] };
     let mut length = 0;
     for file in &files {
         length += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
-    let (bar, mut tally, mut replay) = (bar(length, TEMPLATE), Tally::default(), None);
-    for file in &files {
-        let opened = File::open(file).map_err(ImportError::io(file))?;
-        let mut input = BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened));
-        if [&b"RED"[..], b"VAL"].iter().any(|name| input.fill_buf().is_ok_and(|head| head.starts_with(name)))
-        {
+    let bar = bar(2 * length, TEMPLATE);
+    // A pipe can be read only once.
+    for file in files.iter().filter(|file| file.is_file()) {
+        check(file, files.last() == Some(file), &bar)?;
+    }
+    let (mut tally, mut replay) = (Tally::default(), None);
+    let imported = files.iter().try_for_each(|file| {
+        let mut input = open(file, &bar)?;
+        if begins_with_dump(&mut input) {
             input = import_dump(target, file, input, keeps, &mut tally)?;
         }
         if input.fill_buf().map_err(ImportError::io(file))?.is_empty() {
-            continue;
+            return Ok(());
         }
         if keeps {
             return Err(ImportError::KeepsCommands { file: file.clone() });
@@ -44,13 +48,44 @@ pub(super) fn import(target: &Target, path: &Path, keeps: bool) -> Result<Tally,
             Some(replay) => replay,
             None => replay.insert(Replay::begin(target)?),
         };
-        replay.run(Commands::new(input, KEY_BYTES_MAX), file, &mut tally)?;
-    }
-    if let Some(replay) = replay {
-        replay.finish()?;
-    }
+        replay.run(Commands::new(input, KEY_BYTES_MAX), file, &mut tally)
+    });
+    // Also after a failure: else keys would stay for ever.
+    let finished = replay.map_or(Ok(()), Replay::finish);
     bar.finish_and_clear();
-    Ok(tally)
+    imported.and(finished).map(|()| tally)
+}
+
+fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
+    let opened = File::open(file).map_err(ImportError::io(file))?;
+    Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened)))
+}
+
+fn begins_with_dump(input: &mut impl BufRead) -> bool {
+    input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
+}
+
+/// Reads all of `file`. As in Redis only the last one may end within a command.
+fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<(), ImportError> {
+    let (mut input, failed) = (open(file, bar)?, |error| ImportError::file(file, error));
+    if begins_with_dump(&mut input) {
+        let mut dump = gyre_rdb::File::open(input, KEY_BYTES_MAX).map_err(failed)?;
+        dump.try_for_each(|item| item.map(drop)).map_err(failed)?;
+        input = dump.into_input();
+    }
+    for command in Commands::new(input, KEY_BYTES_MAX) {
+        match command {
+            Ok(words) if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"swapdb")) => {
+                return Err(ImportError::Swaps { file: file.to_path_buf() });
+            }
+            Ok(_) => {}
+            Err(gyre_rdb::Error::Truncated) if is_last => {
+                bar.suspend(|| eprintln!("{}: its last command is cut off, and is left out", file.display()));
+            }
+            Err(error) => return Err(failed(error)),
+        }
+    }
+    Ok(())
 }
 
 /// The files that the manifest in `directory` lists, in the order in which they were written.

@@ -10,6 +10,7 @@ mod replay;
 pub(super) mod server;
 pub(super) mod sink;
 
+use std::path::Path;
 use std::time::Instant;
 
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
@@ -77,6 +78,8 @@ pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportEr
     let began = Instant::now();
     let tally = if source.contains("://") {
         server::import(target, source, keeps)?
+    } else if !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
+        return Err(ImportError::NoSource { name: source.to_string() });
     } else {
         files::import(target, source.as_ref(), keeps)?
     };

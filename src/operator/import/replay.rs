@@ -100,6 +100,8 @@ impl Replay {
 
     /// Has keys expire when they should.
     pub(super) fn finish(mut self) -> Result<(), ImportError> {
+        // The last one may be lost, or within a MULTI that was cut off.
+        self.connection = sink::connect(&self.target)?;
         let keys: Vec<KeyAt> = self.put_off.drain().collect();
         for keys in keys.chunks(BATCH_COMMANDS) {
             let mut look = redis::pipe();

@@ -3,11 +3,13 @@
 //! Each key comes as it is when it is read. What is changed or deleted afterwards is not looked at again.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use gyre_rdb::restore;
 use indicatif::ProgressBar;
 use redis::{
-    Client, Connection, ConnectionAddr, ConnectionLike, FromRedisValue, IntoConnectionInfo, RedisError, Value,
+    Client, Connection, ConnectionAddr, ConnectionInfo, ConnectionLike, FromRedisValue, IntoConnectionInfo,
+    RedisError, Value,
 };
 
 use super::files::load_library;
@@ -15,6 +17,8 @@ use super::sink::{Content, Expiry, Sink};
 use super::{ImportError, Tally, bar};
 use crate::operator::status::Target;
 
+/// A server that speaks no TLS waits for more of what it takes for a request.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
 /// How many names are asked for at a time.
 const PAGE: usize = 1_000;
 /// How many values are asked for at first, and how long the answers should be together.
@@ -39,7 +43,7 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
     let failed = |error: RedisError| ImportError::server(&name, &error);
-    let mut first = Client::open(info.clone()).and_then(|client| client.get_connection()).map_err(failed)?;
+    let mut first = connect(info.clone()).map_err(failed)?;
     let mut tally = Tally::default();
     for library in libraries(&mut first) {
         load_library(target, &library, &mut tally)?;
@@ -51,13 +55,22 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
     }
     for (host, port) in others {
         let name = format!("{host}:{port}");
-        let info = info.clone().set_addr(ConnectionAddr::Tcp(host, port));
-        let connection = Client::open(info).and_then(|client| client.get_connection());
+        let address = match info.addr().clone() {
+            ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
+                ConnectionAddr::TcpTls { host, port, insecure, tls_params }
+            }
+            _ => ConnectionAddr::Tcp(host, port),
+        };
+        let connection = connect(info.clone().set_addr(address));
         let mut connection = connection.map_err(|error| ImportError::server(&name, &error))?;
         import_from(&mut connection, &name, None, &mut sink)?;
     }
     tally.add(sink.finish()?);
     Ok(tally)
+}
+
+fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
+    Client::open(info)?.get_connection_with_timeout(CONNECTED_WITHIN)
 }
 
 /// The database that `url` names: `3` of `redis://host:6379/3`.
