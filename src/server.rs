@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -179,7 +180,11 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
         hint_bytes_max: config.max_hint_bytes as u64,
         ..StoreOptions::new(config.dir.join(rejoin::STORE))
     };
-    std::fs::create_dir_all(&config.dir)
+    // One that is there keeps the rights that it was given.
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&config.dir)
         .map_err(|source| StartError::Directory { dir: config.dir.clone(), source })?;
     let rejoin = rejoin::prepare(&config.dir)?;
     let store = Store::open(&options).map_err(|what| match what {

@@ -153,8 +153,10 @@ fn explain(error: &str) -> String {
         error if error.contains("WRONGPASS") => "the password is wrong",
         error if error.contains("Resource temporarily unavailable") => "it does not answer in time",
         error if error.contains("InvalidContentType") => "that port does not speak TLS",
+        // The first byte of an alert.
+        error if error.contains("Unexpected `21`") => "that port speaks TLS: --tls",
         error if error.contains("unexpected end of file") => {
-            "the other end closed the connection; is that a port for clients, and not for peers?"
+            "the other end closed the connection: the node has stopped, or that port is for peers and not for clients"
         }
         error => return error.to_string(),
     };

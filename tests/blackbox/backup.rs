@@ -114,8 +114,8 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
 
     let new = Cluster::start(2);
     let mut client = new.client(1);
-    for _twice in 0..2 {
-        gyre(&new, "restore", dir.path()).unwrap();
+    for had_keys in [false, true] {
+        assert_eq!(gyre(&new, "restore", dir.path()).unwrap().contains("deletes nothing"), had_keys);
         let differs = contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was);
         assert_eq!(differs, None);
     }

@@ -33,8 +33,8 @@ pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupE
     if !down.is_empty() {
         return Err(BackupError::Down { down: down.join(", ") });
     }
-    let is_new = status.get("cluster-id") != backup.manifest.get("cluster-id")
-        && is_empty(&mut sink::connect(target)?).map_err(|error| target.error(&error))?;
+    let is_other = status.get("cluster-id") != backup.manifest.get("cluster-id");
+    let is_new = is_other && is_empty(&mut sink::connect(target)?).map_err(|error| target.error(&error))?;
     let (mut sink, mut users, mut check_at) = (Sink::open(target, false)?, None, began);
     let keys = backup.each_key(|db, key, record| {
         if !revives && !is_new && Instant::now() >= check_at {
@@ -56,6 +56,11 @@ pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupE
     }
     tally.check()?;
     println!("{}: {} keys in {:.1} s", backup.dir.display(), HumanCount(keys), began.elapsed().as_secs_f64());
+    if is_other && !is_new {
+        println!(
+            "This cluster had keys, and they stay: a restore deletes nothing, nor what an older backup has brought."
+        );
+    }
     if tally.kept > 0 {
         println!("Some or all stay deleted: they were flushed since. A new cluster would take them.");
     }
