@@ -263,7 +263,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: -1,
         flags: flags("noscript loading stale fast"),
         group: Group::Gyre,
-        since: "0.1.0",
+        since: "1.0.0",
         summary: "Sets or shows how many replicas must answer the reads and writes of this connection.",
         arguments: "[READ] [WRITE] [level:<ONE|QUORUM|ALL>] [mode:<SLOPPY|STRICT>]",
         ..ROW
