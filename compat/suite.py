@@ -26,6 +26,8 @@ OTHERS = ["keyspace", "expire", "scan", "sort", "protocol", "quit", "geo", "bito
           "multi", "scripting", "functions", "dump", "acl", "acl-v2"]
 UNITS = [f"type/{name}" for name in TYPES] + OTHERS
 UNIT_SECONDS = 1800
+# After so long a case that is not among the long ones is said to hang.
+QUICK_CASE_SECONDS = 120
 # What takes nearly all of the time: units that fill large keys first, and cases that send tens of thousands of commands one by one.
 LONG_UNITS = ["sort", "hyperloglog"]
 LONG_CASES = "/[Ff]uzz|stress|#4906|10000 |order consistency|encoding conversion|payload random|expired volatile|does not leak in the Lua stack"
@@ -41,11 +43,12 @@ def main():
     skipped = read_skipped()
     source = redis_source.directory()
     units = options.unit or [unit for unit in UNITS if not (options.quick and unit in LONG_UNITS)]
-    is_well = True
     with GyreCluster(options.binary) as gyre:
-        for unit in units:
-            is_well &= run_unit(source, gyre.ports[0], unit, skipped.get(unit, []), options)
-    return 0 if is_well else 1
+        faults = [run_unit(source, gyre.ports[0], unit, skipped.get(unit, []), options) for unit in units]
+    # At the end, since that is what is kept of a log.
+    for fault in filter(None, faults):
+        print(fault)
+    return 1 if any(faults) else 0
 
 
 def parse_arguments():
@@ -75,7 +78,7 @@ def read_skipped():
 
 
 def run_unit(source, port, unit, skipped, options):
-    """Runs one unit and prints what came of it; whether all is well."""
+    """Runs one unit and prints what came of it. Answers what is wrong, if anything."""
     start = time.monotonic()
     with tempfile.NamedTemporaryFile("w", suffix=".skipped") as file:
         file.write("\n".join(skipped))
@@ -83,7 +86,7 @@ def run_unit(source, port, unit, skipped, options):
         command = ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port)]
         command += ["--single", f"unit/{unit}", "--skipfile", file.name, "--baseport", str(free_base(40) + 32)]
         command += ["--tags", TAGS]
-        command += ["--skiptest", LONG_CASES] if options.quick else []
+        command += ["--skiptest", LONG_CASES, "--timeout", str(QUICK_CASE_SECONDS)] if options.quick else []
         # `durable` goes on after an unexpected error.
         command += ["--durable", "--ignore-encoding", "--ignore-digest", "--dont-clean"]
         done = subprocess.run(
@@ -100,13 +103,14 @@ def run_unit(source, port, unit, skipped, options):
     left_out, failed = len(cases["skip"] + cases["ignore"]), cases["err"] + cases["exception"]
     seconds = time.monotonic() - start
     print(f"{unit:12} {len(cases['ok']):4} passed, {left_out:3} skipped, {len(failed):3} failed, {seconds:4.0f} s", flush=True)
-    if options.verbose or (done.returncode != 0 and not failed):
+    if options.verbose:
         print(output)
-    elif failed:
-        print(output.split("The following tests failed:")[-1].strip())
-    for line in gone:
-        print(f"    {os.path.relpath(SKIPPED, ROOT)}: {unit} has no case {line!r}")
-    return done.returncode == 0 and bool(cases["ok"]) and not failed and not gone
+    faults = [f"{os.path.relpath(SKIPPED, ROOT)}: {unit} has no case {line!r}" for line in gone]
+    if failed:
+        faults.append(output.split("The following tests failed:")[-1].strip())
+    elif done.returncode != 0 or not cases["ok"]:
+        faults += [f"{unit} ended with {done.returncode}:", *output.splitlines()[-12:]]
+    return "\n".join(faults)
 
 
 def fits(line, name):

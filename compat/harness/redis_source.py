@@ -11,6 +11,8 @@ LISTS = "/etc/apt/sources.list"
 # The suite sets how Redis encodes and saves. Gyre has no such settings, and an error would end the unit.
 FOREIGN = "(hash|list|set|zset)-max-|list-compress-|hll-sparse-|sanitize-|save$|save |rdb-"
 CALL = '    [srv $level "client"] {*}$args\n}'
+UNBLOCK = """wait_for_condition 500 10 {[string match *flags=b* [r client list id $id]]} else {fail "not blocked"}
+        r client unblock $id"""
 EDITS = [
     (
         "tests/test_helper.tcl",
@@ -40,6 +42,10 @@ EDITS = [
         'STREAMS mystream "$"\n        r DEL mystream',
         'STREAMS mystream "$"\n        wait_for_blocked_clients_count 1\n        r DEL mystream',
     ),
+    # It takes any blocked client for its own, also one that the case before has just closed. Then nobody is unblocked, and it hangs.
+    ("tests/unit/type/list.tcl", "wait_for_blocked_client\n        r client unblock $id", UNBLOCK),
+    # A push has to come within this time, also on a busy machine.
+    ("tests/unit/type/list.tcl", "$pop blist1 0.1", "$pop blist1 9.1"),
     # It counts on a database that a case about streams has emptied.
     ("tests/unit/keyspace.tcl", "test {MOVE basic usage} {", "test {MOVE basic usage} {\n        r flushdb"),
 ]
