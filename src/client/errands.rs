@@ -3,11 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_protocol::{Limits, Parsed, Parser, integer};
 use gyre_storage::{Hlc, KeyRef, Kind};
+use tokio::sync::oneshot;
 
 use crate::client::acl::users;
 use crate::client::commands::{Arguments, Context};
@@ -16,12 +17,14 @@ use crate::client::jobs::put_request;
 use crate::client::scripts;
 use crate::client::seeing;
 use crate::worker::Worker;
-use crate::worker::waits::Wanted;
+use crate::worker::waits::{InLine, Wanted};
 
 /// So long a client is in line before it looks anew who leads the key: well below the time of a request.
 const IN_LINE_FOR: Duration = Duration::from_secs(1);
 /// And so long before it looks again if nobody does.
 const LEADERLESS: Duration = Duration::from_millis(100);
+/// So long a client of another node keeps its place once it is woken, if nothing is heard of it: that node may be gone.
+const KEPT_FOR: Duration = Duration::from_millis(250);
 /// Begins a request to be put in line.
 const WAIT: &[u8] = b"wait";
 /// Begins one to leave it.
@@ -31,42 +34,40 @@ const KILL: &[u8] = b"kill";
 /// The request to read the users.
 const RENEW_USERS: &[u8] = b"renew-users";
 
+/// A place in a line, on this node or on another one. It is left when this is dropped.
+pub type Place<'a> = Either<InLine<'a>, Guest<'a>>;
+
 /// Waits in line until `key` may have what is `wanted`, where its changes are led. Answers after a while in any case: who leads may have changed.
-pub async fn wait_for(cx: &Context, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
+pub async fn wait_for<'a>(cx: &'a Context, db: u8, key: &'a [u8], wanted: Wanted, since: Hlc) -> Place<'a> {
     let (here, placed) = (cx.node(), KeyRef::new(db, key));
     let leader = cx.worker().look(|core| core.leader_of(placed, cx.levels().quorums));
     let Some(leader) = leader.filter(|leader| *leader != here.id) else {
-        return wait_here(cx.worker(), db, key, wanted, since).await;
+        return Either::Left(wait_here(cx.worker(), placed, wanted, since).await);
     };
-    let mut guest =
-        Guest { worker: cx.worker(), leader, place: (db, key), number: rand::random(), is_served: false };
+    let guest = Guest { worker: cx.worker(), leader, key: placed, number: rand::random() };
     let numbers = [guest.number, u64::from(db), wanted.kind as u64, since.0];
-    let told = tell(cx.worker(), leader, &[WAIT, key], numbers.into_iter().chain(wanted.unlike)).await;
-    guest.is_served = told.is_some();
-    if told.is_none() {
+    if tell(cx.worker(), leader, &[WAIT, key], numbers.into_iter().chain(wanted.unlike)).await.is_none() {
         // It is not there, and the next one is not known yet.
         tokio::time::sleep(LEADERLESS).await;
     }
+    Either::Right(guest)
 }
 
 /// Somebody in line on another node.
-struct Guest<'a> {
+pub struct Guest<'a> {
     worker: &'a Rc<Worker>,
     leader: NodeId,
-    place: (u8, &'a [u8]),
+    key: KeyRef<'a>,
     number: u64,
-    is_served: bool,
 }
 
 impl Drop for Guest<'_> {
     fn drop(&mut self) {
-        if !self.is_served {
-            let (worker, leader, number) = (Rc::clone(self.worker), self.leader, self.number);
-            let (db, key) = (self.place.0, self.place.1.to_vec());
-            tokio::task::spawn_local(async move {
-                tell(&worker, leader, &[CALL_OFF, &key], [number, db.into()]).await;
-            });
-        }
+        let (worker, leader, number) = (Rc::clone(self.worker), self.leader, self.number);
+        let (db, key) = (self.key.db, self.key.key.to_vec());
+        tokio::task::spawn_local(async move {
+            tell(&worker, leader, &[CALL_OFF, &key], [number, db.into()]).await
+        });
     }
 }
 
@@ -107,16 +108,34 @@ async fn tell_others(cx: &Context, word: &[u8]) -> Vec<Option<Vec<u8>>> {
     join_all(others.map(async |node| tell(cx.worker(), node, &[word], []).await)).await
 }
 
-async fn wait_here(worker: &Rc<Worker>, db: u8, key: &[u8], wanted: Wanted, since: Hlc) {
+async fn wait_here<'a>(worker: &'a Worker, key: KeyRef<'_>, wanted: Wanted, since: Hlc) -> InLine<'a> {
     let node = worker.node();
-    let waiting = node.waits.wait(&node.store, worker.now().wall, KeyRef::new(db, key), wanted, since);
-    let _ = tokio::time::timeout(IN_LINE_FOR, waiting).await;
+    let mut place = node.waits.join(&node.store, worker.now().wall, key, wanted, since);
+    let _ = tokio::time::timeout(IN_LINE_FOR, &mut place.woken).await;
+    place
+}
+
+/// Waits in line for a client of another node. Its place is kept beyond the answer, until it is called off.
+async fn host(worker: Rc<Worker>, guest: u64, db: u8, key: Vec<u8>, wanted: Wanted, since: Hlc) {
+    let (called_off, (wake, woken)) = (worker.node().waits.host(guest), oneshot::channel::<()>());
+    tokio::task::spawn_local(async move {
+        let stay = async {
+            let _place = wait_here(&worker, KeyRef::new(db, &key), wanted, since).await;
+            drop(wake);
+            tokio::time::sleep(KEPT_FOR).await;
+        };
+        tokio::select! {
+            () = stay => worker.node().waits.call_off(guest),
+            _ = called_off => {}
+        }
+    });
+    let _ = woken.await;
 }
 
 /// What a node asks another for that is no job.
 pub(super) enum Errand {
     Wait { guest: u64, db: u8, key: Vec<u8>, wanted: Wanted, since: Hlc },
-    CallOff { guest: u64, db: u8, key: Vec<u8> },
+    CallOff { guest: u64 },
     Kill,
     RenewUsers,
     See(Arguments),
@@ -136,7 +155,7 @@ impl Errand {
                 let (key, since) = (args.arg(1).to_vec(), Hlc(number(5)?));
                 Some(Errand::Wait { guest: number(2)?, db: byte(3)?, key, wanted, since })
             }
-            CALL_OFF => Some(Errand::CallOff { guest: number(2)?, db: byte(3)?, key: args.arg(1).to_vec() }),
+            CALL_OFF => Some(Errand::CallOff { guest: number(2)? }),
             KILL => Some(Errand::Kill),
             RENEW_USERS => Some(Errand::RenewUsers),
             seeing::SEE => Some(Errand::See(args.to_owned())),
@@ -149,11 +168,9 @@ impl Errand {
         let (waits, shared) = (&worker.node().waits, &connections.shared);
         match self {
             Errand::Wait { guest, db, key, wanted, since } => {
-                waits.wait_for_guest(guest, wait_here(worker, db, &key, wanted, since)).await;
+                host(Rc::clone(worker), guest, db, key, wanted, since).await;
             }
-            Errand::CallOff { guest, db, key } => {
-                waits.call_off(guest, &worker.node().store, worker.now().wall, KeyRef::new(db, &key));
-            }
+            Errand::CallOff { guest } => waits.call_off(guest),
             Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
             Errand::Kill => {}
             Errand::RenewUsers => _ = users::renew(worker, shared).await,

@@ -1,7 +1,7 @@
 //! Who waits for a key to get something, as `BLPOP` does. The node that leads the changes of a key keeps them in line.
 //!
-//! Whoever is woken tries what it wants, and comes back to its old place if somebody was faster. What it takes is a change of the key as well:
-//! so the next one is woken if something is left. If it is gone by then, or has got something from another key, the next one is woken instead.
+//! Whoever is woken keeps its place while it tries what it wants, and nobody else is woken to take from that key meanwhile: two that try at
+//! once may pass each other. When it leaves, the next one is woken if something is left. If somebody was faster it comes back to its old place.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -39,7 +39,8 @@ struct Waiting {
     db: u8,
     key: Vec<u8>,
     wanted: Wanted,
-    wake: oneshot::Sender<()>,
+    /// `None` once it is woken.
+    wake: Option<oneshot::Sender<()>>,
 }
 
 /// All that wait on this node, by the hash of their key.
@@ -48,7 +49,7 @@ pub struct Waits {
     keys: Mutex<HashMap<u64, BTreeMap<Place, Waiting>>>,
     count: AtomicUsize,
     next: AtomicU64,
-    /// Clients of other nodes, by a number of theirs. Dropping this ends their waiting.
+    /// Clients of other nodes, by a number of theirs. Dropping this has them leave the line.
     guests: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
@@ -60,41 +61,37 @@ pub struct Touched {
 }
 
 impl Waits {
-    /// Waits for `key` to have what is `wanted`. Somebody else who has waited since longer is woken first.
-    pub async fn wait(&self, store: &Store, now: UnixMillis, key: KeyRef<'_>, wanted: Wanted, since: Hlc) {
-        let (wake, woken) = oneshot::channel();
+    /// Gets in line for `key` to have what is `wanted`, behind all who wait `since` longer.
+    pub fn join<'a>(
+        &'a self,
+        store: &'a Store,
+        now: UnixMillis,
+        key: KeyRef<'_>,
+        wanted: Wanted,
+        since: Hlc,
+    ) -> InLine<'a> {
+        let (sender, woken) = oneshot::channel();
         let (hash, place) = (key.hash64(), (since, self.next.fetch_add(1, Ordering::SeqCst)));
-        let waiting = Waiting { db: key.db, key: key.key.to_vec(), wanted, wake };
-        self.keys.lock().entry(hash).or_default().insert(place, waiting);
+        let waiting = Waiting { db: key.db, key: key.key.to_vec(), wanted, wake: Some(sender) };
         self.count.fetch_add(1, Ordering::SeqCst);
-        let mut leaves = Leaves { waits: self, hash, place, store, now, is_served: false };
+        let mut keys = self.keys.lock();
+        let line = keys.entry(hash).or_default();
+        line.insert(place, waiting);
         // It may have come since the client has looked.
-        let is_there =
-            store.try_read(key).is_ok_and(|record| record.is_none_or(|record| wanted.is_in(&record, now)));
-        if !is_there {
-            let _ = woken.await;
-        }
-        leaves.is_served = true;
+        wake(line, store, now);
+        InLine { waits: self, hash, place, store, now, woken }
     }
 
-    /// The same for a client of another node, until that [calls it off](Waits::call_off). `guest` is a number that no other client has.
-    pub async fn wait_for_guest(&self, guest: u64, wait: impl Future<Output = ()>) {
+    /// Ends when a client of another node is [called off](Waits::call_off). `guest` is a number that no other client has.
+    pub fn host(&self, guest: u64) -> oneshot::Receiver<()> {
         let (ends, ended) = oneshot::channel();
         self.guests.lock().insert(guest, ends);
-        tokio::select! {
-            () = wait => {}
-            _ = ended => {}
-        }
-        self.guests.lock().remove(&guest);
+        ended
     }
 
-    /// The client of another node does not wait for `key` any more. If it was woken, the next one is instead.
-    pub fn call_off(&self, guest: u64, store: &Store, now: UnixMillis, key: KeyRef<'_>) {
-        if self.guests.lock().remove(&guest).is_none()
-            && let Some(line) = self.keys.lock().get_mut(&key.hash64())
-        {
-            wake(line, store, now);
-        }
+    /// The client of another node needs its place no more.
+    pub fn call_off(&self, guest: u64) {
+        self.guests.lock().remove(&guest);
     }
 
     /// Which of the keys of `hashes` somebody waits for; to be asked before these are committed.
@@ -123,66 +120,52 @@ impl Waits {
         let is_late = |line: &BTreeMap<Place, Waiting>| line.keys().any(|(_, number)| *number >= next);
         keys.values_mut().filter(|line| is_late(line)).for_each(|line| wake(line, store, now));
     }
-
-    fn leave(&self, Leaves { hash, place, store, now, is_served, .. }: &Leaves<'_>) {
-        let mut keys = self.keys.lock();
-        if let Some(line) = keys.get_mut(hash) {
-            if line.remove(place).is_none() && !is_served {
-                wake(line, store, *now);
-            }
-            if line.is_empty() {
-                keys.remove(hash);
-            }
-        }
-        self.count.fetch_sub(1, Ordering::SeqCst);
-    }
 }
 
-/// Wakes the first in `line` that finds what it wants, and all that only read it.
+/// Wakes all in `line` that only read what they find, and the first that would take it, unless one is about to.
 fn wake(line: &mut BTreeMap<Place, Waiting>, store: &Store, now: UnixMillis) {
     let Some(first) = line.values().next() else { return };
     // What is not in memory they have to look for.
     let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
-    let (mut woken, mut is_taken) = (Vec::new(), false);
-    for (place, Waiting { wanted, wake, .. }) in &*line {
+    let mut is_taken = line.values().any(|waiting| waiting.wake.is_none() && waiting.wanted.unlike.is_none());
+    for Waiting { wanted, wake, .. } in line.values_mut() {
         let finds_it = record.as_ref().is_none_or(|record| wanted.is_in(record, now));
         if finds_it
-            && !wake.is_closed()
             && (wanted.unlike.is_some() || !std::mem::replace(&mut is_taken, true))
+            && let Some(wake) = wake.take()
         {
-            woken.push(*place);
-        }
-    }
-    for place in woken {
-        if let Some(Waiting { wake, .. }) = line.remove(&place) {
             let _ = wake.send(());
         }
     }
 }
 
-/// Takes somebody out of line who does not wait any more.
-struct Leaves<'a> {
+/// A place in a line, until this is dropped.
+pub struct InLine<'a> {
     waits: &'a Waits,
     hash: u64,
     place: Place,
     store: &'a Store,
     now: UnixMillis,
-    /// It knows what it has waited for. If not, that is for the next.
-    is_served: bool,
+    /// Ends when it is its turn to try.
+    pub woken: oneshot::Receiver<()>,
 }
 
-impl Drop for Leaves<'_> {
+impl Drop for InLine<'_> {
     fn drop(&mut self) {
-        self.waits.leave(self);
+        let mut keys = self.waits.keys.lock();
+        if let Some(line) = keys.get_mut(&self.hash) {
+            line.remove(&self.place);
+            wake(line, self.store, self.now);
+            if line.is_empty() {
+                keys.remove(&self.hash);
+            }
+        }
+        self.waits.count.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::Future;
-    use std::pin::Pin;
-    use std::task::{Context, Poll, Waker};
-
     use gyre_storage::{Body, Cell, Patch, Place as At, Row, Version};
 
     use super::*;
@@ -202,52 +185,38 @@ mod tests {
         waits.committed(store, NOW, touched);
     }
 
-    fn is_woken(wait: &mut Pin<Box<impl Future<Output = ()>>>) -> bool {
-        wait.as_mut().poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
+    fn is_woken(place: &InLine<'_>) -> bool {
+        !place.woken.is_empty()
     }
 
     #[test]
-    fn who_waits_longest_is_woken_first_and_the_next_by_the_next_change() {
+    fn who_waits_longest_is_woken_first() {
         let (waits, store) = (Waits::default(), Store::in_memory());
-        let key = KeyRef::new(0, b"k");
-        let mut late = Box::pin(waits.wait(&store, NOW, key, LIST, Hlc(9)));
-        let mut early = Box::pin(waits.wait(&store, NOW, key, LIST, Hlc(3)));
-        let other = Wanted { kind: Kind::SortedSet, unlike: None };
-        let mut other = Box::pin(waits.wait(&store, NOW, key, other, Hlc(1)));
-        assert!(!is_woken(&mut late) && !is_woken(&mut early) && !is_woken(&mut other));
+        let join = |wanted, since| waits.join(&store, NOW, KeyRef::new(0, b"k"), wanted, Hlc(since));
+        let (late, early) = (join(LIST, 9), join(LIST, 3));
+        let other = join(Wanted { kind: Kind::SortedSet, unlike: None }, 1);
         push(&waits, &store, 1, b"elsewhere", Kind::List);
-        assert!(!is_woken(&mut early));
+        assert!(!is_woken(&late) && !is_woken(&early) && !is_woken(&other));
         push(&waits, &store, 2, b"k", Kind::List);
-        assert!(!is_woken(&mut late) && is_woken(&mut early));
-        push(&waits, &store, 3, b"k", Kind::List);
-        assert!(is_woken(&mut late) && !is_woken(&mut other));
+        assert!(!is_woken(&late) && is_woken(&early) && !is_woken(&other));
+        drop((early, late));
         // There is something: nobody waits.
-        assert!(is_woken(&mut Box::pin(waits.wait(&store, NOW, key, LIST, Hlc(10)))));
+        assert!(is_woken(&join(LIST, 10)));
         drop(other);
         assert!(waits.keys.lock().is_empty() && waits.count.load(Ordering::SeqCst) == 0);
     }
 
     #[test]
-    fn the_next_one_is_woken_if_the_first_is_gone_before_it_hears_of_it() {
+    fn the_next_one_is_woken_only_when_the_first_has_left() {
         let (waits, store) = (Waits::default(), Store::in_memory());
-        let wait = |since| Box::pin(waits.wait(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since)));
-        let (mut first, mut second) = (wait(1), wait(2));
-        assert!(!is_woken(&mut first) && !is_woken(&mut second));
+        let join = |since| waits.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since));
+        let (first, second) = (join(1), join(2));
         push(&waits, &store, 1, b"k", Kind::List);
+        push(&waits, &store, 2, b"k", Kind::List);
+        let third = join(3);
+        assert!(is_woken(&first) && !is_woken(&second) && !is_woken(&third));
         drop(first);
-        assert!(is_woken(&mut second));
-    }
-
-    #[test]
-    fn a_guest_that_took_something_else_leaves_it_to_the_next() {
-        let (waits, store, key) = (Waits::default(), Store::in_memory(), KeyRef::new(0, b"k"));
-        let mut guest = Box::pin(waits.wait_for_guest(7, waits.wait(&store, NOW, key, LIST, Hlc(1))));
-        let mut next = Box::pin(waits.wait(&store, NOW, key, LIST, Hlc(2)));
-        assert!(!is_woken(&mut guest) && !is_woken(&mut next));
-        push(&waits, &store, 1, b"k", Kind::List);
-        assert!(is_woken(&mut guest) && !is_woken(&mut next));
-        waits.call_off(7, &store, NOW, key);
-        assert!(is_woken(&mut next));
+        assert!(is_woken(&second) && !is_woken(&third));
     }
 
     #[test]
@@ -257,12 +226,12 @@ mod tests {
         push(&waits, &store, 1, b"k", Kind::Entry);
         let seen = newest_entry(&store.read(key).unwrap());
         let wanted = Wanted { kind: Kind::Stream, unlike: Some(seen) };
-        let mut readers = [1, 2].map(|since| Box::pin(waits.wait(&store, NOW, key, wanted, Hlc(since))));
-        assert!(readers.iter_mut().all(|reader| !is_woken(reader)));
+        let readers = [1, 2].map(|since| waits.join(&store, NOW, key, wanted, Hlc(since)));
+        assert!(readers.iter().all(|reader| !is_woken(reader)));
         // What is noted of groups is nothing to read.
         push(&waits, &store, 2, b"k", Kind::Stream);
-        assert!(readers.iter_mut().all(|reader| !is_woken(reader)));
+        assert!(readers.iter().all(|reader| !is_woken(reader)));
         push(&waits, &store, 3, b"k", Kind::Entry);
-        assert!(readers.iter_mut().all(is_woken));
+        assert!(readers.iter().all(is_woken));
     }
 }

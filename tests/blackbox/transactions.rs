@@ -196,6 +196,33 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
     assert_eq!(clients[2].run("GET x"), Reply::Null, "what it had written is gone");
 }
 
+/// Who was woken by both keys once woke two others, and one in 200 times the later of these came first.
+#[test]
+fn those_who_wait_for_two_keys_are_served_in_their_order() {
+    let cluster = Cluster::start(3);
+    let mut pusher = cluster.client(0);
+    let mut waiters = [0; 3].map(|node| cluster.client(node));
+    let (rounds, mut passed) = (1_500, 0);
+    for round in 0..rounds {
+        let (one, other) = (format!("a{{{round}}}"), format!("b{{{round}}}"));
+        for (count, waiter) in (1..).zip(&mut waiters) {
+            waiter.send_raw(format!("BLPOP {one} {other} 30\r\n").as_bytes()).unwrap();
+            let blocked = format!("blocked_clients:{count}\r");
+            assert!((0..100_000).any(|_| pusher.run("INFO clients").text().contains(&blocked)));
+        }
+        // It follows their requests to be put in line.
+        assert_eq!(pusher.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
+        for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
+            pusher.run(command);
+        }
+        let popped = [(&one, "1"), (&one, "2"), (&other, "3")];
+        let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
+        passed += usize::from(waiters.each_mut().map(|waiter| waiter.read().unwrap()) != popped);
+    }
+    // Once a second each looks by itself: on a busy machine that may be the very moment.
+    assert!(passed <= 1, "in {passed} of {rounds} rounds somebody was passed");
+}
+
 #[test]
 fn a_client_that_is_gone_takes_nothing_whatever_it_has_sent_behind_its_waiting() {
     let cluster = Cluster::start(1);

@@ -140,8 +140,8 @@ pub async fn wait(
                 None => Some(select_all(waits).await),
             }
         };
-        // Its other places are kept while it tries: it may take from any of the keys, and the next in line has to wait for that.
-        let (_, _, _places) = tokio::select! {
+        // All of its places are kept while it tries: it may take from any of the keys, and the next in line has to wait for that.
+        let _places = tokio::select! {
             how = &mut unblocked => match how {
                 Ok(Unblocked::Error) => return Err(UNBLOCKED),
                 _ => return Ok(None),
