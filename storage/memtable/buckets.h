@@ -271,30 +271,19 @@ class Buckets {
     }
   }
 
-  // Links `node` into a skip list. The elements of a patch come in their order, so the search goes on from the last entry
-  // if that is before it: upwards only as far as it must (a finger: Pugh, "A Skip List Cookbook", 1990, section 3.1).
+  // Links `node` into a skip list.
   void Join(Tower* tower, Node* node, const Slice& key) {
     const int levels = node->StashedLevels();
-    int top = kLevels - 1;
+    Link* links[kLevels];
     Node* before = nullptr;
-    if (tower == finger_tower_ && Precedes(finger_[0], &key)) {
-      for (top = 0; top < kLevels - 1; ++top) {
-        if (!Precedes(After(tower, finger_[top], top).load(std::memory_order_relaxed), &key)) {
-          break;
-        }
-      }
-      before = finger_[top];
-    }
-    for (int level = top; level >= 0; --level) {
-      finger_[level] = before = WalkLevel(tower, before, level, &key);
+    for (int level = kLevels - 1; level >= 0; --level) {
+      before = WalkLevel(tower, before, level, &key);
+      links[level] = &After(tower, before, level);
     }
     for (int level = 0; level < levels; ++level) {
-      Link& link = After(tower, finger_[level], level);
-      node->Next(level).store(link.load(std::memory_order_relaxed), std::memory_order_relaxed);
-      link.store(node, std::memory_order_release);
-      finger_[level] = node;
+      node->Next(level).store(links[level]->load(std::memory_order_relaxed), std::memory_order_relaxed);
+      links[level]->store(node, std::memory_order_release);
     }
-    finger_tower_ = tower;
   }
 
   const KeyComparator& compare_;
@@ -305,9 +294,6 @@ class Buckets {
   const size_t words_;
   // A bit for each bucket with entries, so that a walk does not look at all the others.
   const std::unique_ptr<std::atomic<uint64_t>[]> occupied_;
-  // The writer's own: the skip list that was joined last, and on each of its levels the last entry up to that one.
-  Tower* finger_tower_ = nullptr;
-  Node* finger_[kLevels] = {};
 };
 
 }  // namespace gyre
