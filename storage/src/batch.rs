@@ -17,8 +17,8 @@ use std::sync::Arc;
 use crate::cache::{Begun, RowCache};
 use crate::elements::{Patch, PatchedElement};
 use crate::encode::{
-    PART_BYTES, PREFIX_BYTES, is_in_parts, put_expiry_key, put_part_key, put_part_value, put_row_key,
-    put_row_value, put_varint, row_key_bytes, row_value_bytes,
+    PART_BYTES, PREFIX_BYTES, RowKey, decode_row_key, is_in_parts, put_expiry_key, put_part_key,
+    put_part_value, put_row_key, put_row_value, put_varint, row_key_bytes, row_value_bytes,
 };
 use crate::family::Family;
 use crate::hints::{self, Hint};
@@ -46,6 +46,8 @@ struct Staged {
     begun: Begun,
     /// It stands among the patches.
     is_patch: bool,
+    /// Where what the engine gets of it begins.
+    at: usize,
     key_at: usize,
     key_end: usize,
     value_at: usize,
@@ -140,7 +142,8 @@ impl Batch {
         self.staged.iter().map(|staged| staged.hash)
     }
 
-    /// Adds `row`, and its entry in the expiry index if it, or one of its siblings, expires and is not swept.
+    /// Adds `row`, and its entry in the expiry index if it, or one of its siblings, expires and is not swept. An older string of the same
+    /// key that was added just before goes.
     pub fn push(&mut self, row: &Row<'_>) {
         self.stage(row, false);
         self.push_string(row, |string| Arc::new(string.to_vec()));
@@ -168,7 +171,31 @@ impl Batch {
         }
     }
 
+    /// Takes the last row out again if `row` is a newer string of the same key. Nobody could ever see it, and a key that everybody sets
+    /// costs a row a turn.
+    fn drop_superseded(&mut self, row: &Row<'_>, hash: u64) {
+        let Some(last) = self.staged.last().filter(|last| last.hash == hash && row.cell == Cell::Register)
+        else {
+            return;
+        };
+        // Else more belongs to it: an entry in the expiry index, a hint, parts.
+        let is_alone =
+            !last.is_patch && !last.is_asking && last.end == self.data.len() && self.long.is_empty();
+        let is_older = |key: RowKey<'_>| {
+            (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
+        };
+        let key = self.data.get(last.key_at..last.key_end).filter(|_| is_alone);
+        if key.is_some_and(|key| decode_row_key(key).is_ok_and(is_older)) {
+            self.data.truncate(last.at);
+            self.staged.pop();
+            self.count -= 1;
+        }
+    }
+
     fn stage(&mut self, row: &Row<'_>, is_asking: bool) {
+        let hash = row.key.hash64();
+        self.drop_superseded(row, hash);
+        let at = self.data.len();
         let is_patch = row.cell == Cell::Patch;
         let [key_at, key_end, value_at, end] = if is_patch {
             let patch = row.body.bytes().and_then(|patch| Patch::read(patch, row.version));
@@ -182,13 +209,14 @@ impl Batch {
         } else {
             self.put_row(row)
         };
-        let (hash, is_known, begun) = (row.key.hash64(), false, Begun::default());
+        let (is_known, begun) = (false, Begun::default());
         self.staged.push(Staged {
             hash,
             is_known,
             is_asking,
             begun,
             is_patch,
+            at,
             key_at,
             key_end,
             value_at,
@@ -259,7 +287,7 @@ impl Batch {
         self.read_back = read_back;
     }
 
-    /// How many rows were pushed.
+    /// How many rows it has.
     #[must_use]
     pub fn len(&self) -> usize {
         self.staged.len()

@@ -40,6 +40,32 @@ fn what_was_added_comes_back_in_order() {
 }
 
 #[test]
+fn a_string_goes_if_a_newer_one_follows_and_nothing_depends_on_it() {
+    let newer = Row { version: Version { hlc: Hlc(10), node: 1 }, body: Body::Tombstone, ..row(None) };
+    let of = |rows: &[Row<'_>]| {
+        let mut batch = Batch::default();
+        rows.iter().for_each(|row| batch.push(row));
+        batch
+    };
+    assert_eq!(of(&[row(None), newer]).encoded(), of(&[newer]).encoded());
+    let long = vec![0; 2 * PART_BYTES];
+    let counter = Body::Counter { base: Version::ZERO, sum: 1 };
+    for kept in [
+        Row { version: Version { hlc: Hlc(11), node: 1 }, ..row(None) },
+        Row { key: KeyRef::at(3, b"bar", newer.key.position), ..row(None) },
+        Row { cell: Cell::Counter { actor: 1 }, body: counter, ..row(None) },
+        Row { body: Body::Value(&long), ..row(None) },
+        row(Some(7)),
+    ] {
+        assert_eq!(of(&[kept, newer]).len(), 2, "{:?}", (kept.key, kept.cell, kept.version, kept.expiry));
+    }
+    let mut asking = Batch::default();
+    asking.push_asking(&row(None));
+    asking.push(&newer);
+    assert_eq!(asking.len(), 2);
+}
+
+#[test]
 fn cleared_batch_is_like_a_new_one_and_keeps_little() {
     let mut batch = Batch::default();
     let large = vec![0; 3 * RETAINED_BYTES_MAX];
