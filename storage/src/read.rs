@@ -1,5 +1,6 @@
 //! Reading one key: the newest row of each cell, and the parts of a long string, put together to a record.
 
+pub(crate) mod futile;
 pub(crate) mod large;
 
 use std::borrow::Cow;

@@ -23,6 +23,7 @@ use crate::key::{Extent, KeyRef};
 use crate::latest::Latest;
 use crate::options::{FsyncPolicy, StoreOptions};
 use crate::purge::PurgeHorizons;
+use crate::read::futile::Futile;
 use crate::read::{self, Strings};
 use crate::record::Record;
 use crate::room::{DiskStats, Room};
@@ -101,6 +102,7 @@ pub struct Store {
     large: Mutex<HashMap<u64, Option<Version>>>,
     /// Held by who loads one.
     loading: Mutex<()>,
+    futile: Futile,
 }
 
 impl Store {
@@ -179,6 +181,7 @@ impl Store {
             large_elements: options.large_elements,
             large: Mutex::default(),
             loading: Mutex::default(),
+            futile: Futile::default(),
         };
         // Damage keeps no store from being opened: whoever counts meets it.
         if let Ok(true) = store.is_empty() {
@@ -315,8 +318,9 @@ impl Store {
             }
             (Lookup::Miss(_), _) if self.large.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
-                let engine = self.engine.as_ref();
-                let Some(found) = read::newest(engine, key, tier, strings, self.large_elements)? else {
+                let read = || read::newest(self.engine.as_ref(), key, tier, strings, self.large_elements);
+                let found = if tier == Tier::Memory { self.futile.unless(read) } else { read() };
+                let Some(found) = found? else {
                     if tier == Tier::Disk {
                         self.note_large(key, None);
                     }
