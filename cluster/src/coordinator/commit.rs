@@ -259,13 +259,11 @@ impl CommitOp {
         self.has_asked = is_decidable;
         if is_decidable {
             self.asked_at = cx.now.mono;
-            let mut nodes: Vec<NodeId> =
-                self.parts.iter().flat_map(|part| part.owners.iter().copied()).collect();
-            nodes.sort_unstable();
-            nodes.dedup();
-            let bytes = transaction::encode(&self.parts);
+            let owners = self.parts.iter().flat_map(|part| part.owners.iter().copied());
+            let nodes: BTreeSet<NodeId> = owners.filter(|node| *node != here).collect();
+            let bytes = if nodes.is_empty() { Vec::new() } else { transaction::encode(&self.parts) };
             let (request, asked_at) = (cx.op.request(ASKING), self.rank.hlc);
-            for node in nodes.into_iter().filter(|node| *node != here) {
+            for node in nodes {
                 let is_sent = cx.send(node, &Message::Unit { request, asked_at, bytes: &bytes });
                 self.asked.push(Asked { node, answer: if is_sent { Answer::Awaited } else { Answer::Done } });
                 if !is_sent {

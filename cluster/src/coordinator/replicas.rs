@@ -308,7 +308,9 @@ impl Environment {
     pub(crate) fn places(&self, key: KeyRef<'_>, modify: &Modify<'_>, levels: Levels) -> (Replicas, Quorum) {
         let replicas = self.replicas(key, levels.quorums);
         let quorum = replicas.quorum(levels.read.max(levels.write));
-        (if modify.takes_room() { replicas } else { replicas.without_room(quorum) }, quorum)
+        // All of its commands are looked at for that: so only where it matters.
+        let is_for_full = replicas.full != 0 && !modify.takes_room();
+        (if is_for_full { replicas.without_room(quorum) } else { replicas }, quorum)
     }
 
     /// The places of `slot`, with the replicas that take no rows marked as absent.

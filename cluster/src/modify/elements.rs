@@ -25,39 +25,61 @@ pub fn put_command<'a>(
     }
 }
 
-/// The first of the commands that `bytes` are, and what follows it; `None` if that is none.
-fn take_command(bytes: &[u8]) -> Option<(Vec<&[u8]>, &[u8])> {
-    let (count, mut rest) = varint::take(bytes)?;
-    let mut words = Vec::with_capacity(USUAL_WORDS);
-    for _ in 0..count {
-        let (length, after) = varint::take(rest)?;
-        let (word, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
-        words.push(word);
-        rest = after;
+/// The commands that some bytes are, one after the other.
+struct Commands<'a> {
+    rest: &'a [u8],
+    /// Those of the command at hand.
+    words: Vec<&'a [u8]>,
+}
+
+impl<'a> Commands<'a> {
+    fn of(bytes: &'a [u8]) -> Commands<'a> {
+        Commands { rest: bytes, words: Vec::with_capacity(USUAL_WORDS) }
     }
-    Some((words, rest))
+
+    /// The words of the next one. Bytes that are no command are a last one without any.
+    fn next(&mut self) -> Option<&[&'a [u8]]> {
+        if self.rest.is_empty() {
+            return None;
+        }
+        self.words.clear();
+        if self.take().is_none() {
+            self.words.clear();
+            self.rest = &[];
+        }
+        Some(&self.words)
+    }
+
+    fn take(&mut self) -> Option<()> {
+        let (count, mut rest) = varint::take(self.rest)?;
+        for _ in 0..count {
+            let (length, after) = varint::take(rest)?;
+            let (word, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
+            self.words.push(word);
+            rest = after;
+        }
+        self.rest = rest;
+        Some(())
+    }
 }
 
 /// Whether one of the commands that `bytes` are may add something.
 pub(super) fn takes_room(bytes: &[u8]) -> bool {
-    let mut rest = bytes;
-    while let Some((words, after)) = take_command(rest) {
+    let mut commands = Commands::of(bytes);
+    while let Some(words) = commands.next() {
         if words.first().is_some_and(|name| gyre_collections::takes_room(name)) {
             return true;
         }
-        rest = after;
     }
     false
 }
 
 /// The places of all elements that the commands look at; `None` if one needs all of its key.
 pub(super) fn places(bytes: &[u8]) -> Option<Vec<Place>> {
-    let (mut places, mut rest) = (Vec::new(), bytes);
-    while !rest.is_empty() {
-        let (words, after) = take_command(rest)?;
+    let (mut places, mut commands) = (Vec::new(), Commands::of(bytes));
+    while let Some(words) = commands.next() {
         let (name, arguments) = words.split_first()?;
         places.extend(gyre_collections::places(name, arguments)?);
-        rest = after;
     }
     Some(places)
 }
@@ -76,11 +98,9 @@ pub fn draft(record: &Record, now: UnixMillis, actor: u64) -> Draft {
 
 /// Runs the commands that `bytes` are, one after the other. What is refused changes nothing.
 pub(super) fn run(bytes: &[u8], draft: &mut Draft) -> ModifyReply {
-    let (mut answers, mut rest) = (Vec::new(), bytes);
-    while !rest.is_empty() {
-        let (words, after) = take_command(rest).unwrap_or_default();
-        rest = after;
-        answers.push(run_one(&words, draft));
+    let (mut answers, mut commands) = (Vec::new(), Commands::of(bytes));
+    while let Some(words) = commands.next() {
+        answers.push(run_one(words, draft));
     }
     ModifyReply::Answers(answers)
 }
