@@ -20,6 +20,8 @@ const BYTES_MAX: usize = 16 << 10;
 pub struct Batch {
     db: u8,
     key: Vec<u8>,
+    /// Of the key, on the ring.
+    position: u64,
     levels: Levels,
     /// The sequence number of the first, and how many there are.
     first: u32,
@@ -30,36 +32,40 @@ pub struct Batch {
 /// A command on one collection, which it may change.
 pub fn run(Request { session, command, args, turn }: Request<'_, '_>) -> Option<Taken> {
     let (db, levels) = (session.settings.db, session.settings.levels);
-    let (key, next) = (KeyRef::new(db, args.arg(1)), session.pipeline.next_sequence());
+    let (key, next) = (args.arg(1), session.pipeline.next_sequence());
     let follows = |batch: &Batch| {
         let is_next =
             batch.first.wrapping_add(batch.count.into()) == next && batch.commands.len() < BYTES_MAX;
-        is_next && (batch.db, &batch.key[..], batch.levels) == (db, key.key, levels)
+        is_next && (batch.db, &batch.key[..], batch.levels) == (db, key, levels)
     };
     if !session.batch.as_ref().is_some_and(follows) {
         session.send_batch(turn);
-        if !session.pipeline.may_begin(key.hash64(), Access::Modify) {
+        let placed = KeyRef::new(db, key);
+        if !session.pipeline.may_begin(placed.hash64(), Access::Modify) {
             return Some(Taken::Blocked);
         }
-        let (key, first) = (key.key.to_vec(), next);
-        session.batch = Some(Batch { db, key, levels, first, count: 0, commands: Vec::new() });
+        let (key, position, first) = (key.to_vec(), placed.position, next);
+        session.batch = Some(Batch { db, key, position, levels, first, count: 0, commands: Vec::new() });
     }
     let batch = session.batch.as_mut()?;
     let render = Render::Answer(batch.count);
     batch.count += 1;
     put_command(&mut batch.commands, args.arg(0), args.from(2).iter());
-    session.begin(command, key.hash64(), Access::Modify, render, turn);
+    let hash = KeyRef::at(db, key, batch.position).hash64();
+    session.begin(command, hash, Access::Modify, render, turn);
     Some(Taken::Yes)
 }
 
 impl Session {
     /// Sends what waits for further commands.
     pub(super) fn send_batch(&mut self, turn: &mut Turn<'_>) {
-        let Some(Batch { db, key, levels, first, count, commands }) = self.batch.take() else { return };
+        let Some(Batch { db, key, position, levels, first, count, commands }) = self.batch.take() else {
+            return;
+        };
         if count > 1 {
             self.batches.push((first, count));
         }
-        let (key, modify) = (KeyRef::new(db, &key), Modify::Run { commands: &commands });
+        let (key, modify) = (KeyRef::at(db, &key, position), Modify::Run { commands: &commands });
         turn.core.modify(turn.shell, turn.now, self.tag(first), key, &modify, levels);
     }
 
