@@ -1,8 +1,9 @@
 //! Clients: from the bytes of a connection to its replies, in the order of the modules.
 //!
 //! A [`connection`] reads its socket and pumps its [`session`], which takes request after request and finds each in the
-//! [`table`]. The row names the function that runs it: a [`hot`] one, a [`batch`], or one of the [`commands`]. The [`pipeline`] keeps
-//! their replies in order until the turn ends and the connection sends them. [`http`] answers those who speak no RESP.
+//! [`table`]. The row names the function that runs it: a [`hot`] one, a [`batch`], a [`lookup`], or one of the [`commands`].
+//! The [`pipeline`] keeps their replies in order until the turn ends and the connection sends them.
+//! [`http`] answers those who speak no RESP.
 
 pub mod channels;
 pub mod connection;
@@ -17,6 +18,7 @@ pub mod tracking;
 
 pub mod batch;
 pub mod hot;
+pub mod lookup;
 
 mod http;
 mod jobs;

@@ -173,6 +173,12 @@ impl Pipeline {
         })
     }
 
+    /// Whether the command that began last reads one key, and is under way.
+    pub fn is_reading(&self) -> bool {
+        let last = self.started.back().and_then(|started| started.pending.as_ref());
+        last.is_some_and(|last| last.access == Access::Read)
+    }
+
     /// Takes a command in; its outcome is handed to [`Pipeline::complete`] under the returned sequence number.
     pub fn begin(&mut self, pending: Pending) -> u32 {
         let sequence = self.next_sequence();

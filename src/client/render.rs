@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gyre_cluster::modify::{ModifyError, ModifyReply};
 use gyre_cluster::outcome::Outcome;
-use gyre_collections::Refusal;
+use gyre_collections::{Answer, Refusal};
 use gyre_protocol::{Resp, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, View};
 
@@ -65,7 +65,7 @@ pub fn render(outcome: &Outcome, shape: Render, resp: Resp, now_wall_ms: u64, ou
         (Render::Integer, Outcome::Modified(ModifyReply::Integer(value))) => writer.integer(*value),
         (Render::Answer(number), Outcome::Modified(ModifyReply::Answers(answers))) => {
             match answers.get(usize::from(number)) {
-                Some(Ok(answer)) => elements::reply(answer.clone()).write(&mut writer),
+                Some(Ok(answer)) => write_answer(answer, &mut writer),
                 Some(Err(Refusal(text))) => writer.error(text),
                 None => writer.error("ERR internal error: the key's leader did not answer this command"),
             }
@@ -78,6 +78,46 @@ pub fn render(outcome: &Outcome, shape: Render, resp: Resp, now_wall_ms: u64, ou
             if let CommandError::Text(text) = error {
                 writer.error(&text);
             }
+        }
+    }
+}
+
+/// Writes what [`elements::reply`] makes of `answer`, without making it.
+pub fn write_answer(answer: &Answer, writer: &mut Writer<'_>) {
+    let items = match answer {
+        Answer::Bytes(bytes) => return writer.bulk(bytes),
+        Answer::Array(items) => {
+            writer.array(items.len());
+            items
+        }
+        Answer::Set(items) => {
+            writer.set(items.len());
+            items
+        }
+        Answer::Map(items) => {
+            writer.map(items.len() / 2);
+            items
+        }
+        // Short, or rare.
+        other => return elements::reply(other.clone()).write(writer),
+    };
+    items.iter().for_each(|item| write_answer(item, writer));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_is_written_as_its_reply_is() {
+        let two = || vec![Answer::bytes(b"name"), Answer::Double(1.5)];
+        let inner = [Answer::Array, Answer::Set, Answer::Map, Answer::Pairs].map(|many| many(two()));
+        let answer = Answer::Array(inner.into_iter().chain([Answer::Nil, Answer::Map(Vec::new())]).collect());
+        for resp in [Resp::Two, Resp::Three] {
+            let (mut written, mut expected) = (Vec::new(), Vec::new());
+            write_answer(&answer, &mut Writer::new(&mut written, resp));
+            elements::reply(answer.clone()).write(&mut Writer::new(&mut expected, resp));
+            assert_eq!(written.escape_ascii().to_string(), expected.escape_ascii().to_string());
         }
     }
 }

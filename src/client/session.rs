@@ -3,6 +3,9 @@
 //! A [`Session`] knows no socket. It is *pumped*: it takes as many requests from its read buffer as may begin, starts
 //! each on the coordinator, and is told their outcomes later, by sequence number.
 
+mod ends;
+
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,10 +13,8 @@ use std::sync::atomic::Ordering;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::Tag;
-use gyre_cluster::modify::ModifyReply;
-use gyre_cluster::outcome::Outcome;
-use gyre_cluster::tracking::Outdated;
-use gyre_protocol::{Args, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_word};
+use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_word};
+use gyre_storage::{KeyRef, TOUCHED_MAX};
 
 use crate::client::acknowledgements::Acknowledgements;
 use crate::client::batch::Batch;
@@ -22,12 +23,12 @@ use crate::client::commands::{Answer, Arguments, Context, Immediate};
 use crate::client::connections::Connections;
 use crate::client::hot::Request;
 use crate::client::jobs::{self, Job, Queue};
+use crate::client::lookup::Lookup;
 use crate::client::notifications;
 use crate::client::pipeline::{Access, Pending, Pipeline};
 use crate::client::registry::ClientEntry;
 use crate::client::render::Render;
 use crate::client::settings::{Multi, ReplyMode, SessionSettings};
-use crate::client::slowlog;
 use crate::client::table::{self, Command, Run};
 use crate::client::tracking;
 use crate::worker::room::LONG_REQUEST_BYTES;
@@ -39,10 +40,13 @@ const ONLY_SUBSCRIBERS: &str =
 /// What the log says of HTTP at the client port.
 const HTTP_REMARK: &str = "this is HTTP; maybe a web page tries to run commands through somebody's browser";
 
+/// So far a session looks ahead in its buffer.
+const AHEAD_BYTES_MAX: usize = 4 << 10;
+
 /// One client connection, without its socket.
 pub struct Session {
     /// Its place in the worker's table; the upper half of its operations' tags.
-    index: u32,
+    pub(super) index: u32,
     /// What its commands read and change.
     pub settings: SessionSettings,
     /// What other workers see of it.
@@ -67,6 +71,10 @@ pub struct Session {
     pub(super) batch: Option<Batch>,
     /// Batches of several commands under way: the number of the first, and how many.
     pub(super) batches: Vec<(u32, u16)>,
+    /// Reads of collections under way, oldest first.
+    pub(super) lookups: VecDeque<Lookup>,
+    /// Of so many of the next requests the keys have been [touched](Session::look_ahead).
+    touched: usize,
     /// For the next EXEC.
     pub queue: Queue,
     /// What the EXEC under way has to do, if there was a MULTI.
@@ -123,6 +131,8 @@ impl Session {
             is_subscribing: false,
             batch: None,
             batches: Vec::new(),
+            lookups: VecDeque::new(),
+            touched: 0,
             queue: Queue::default(),
             executing: None,
             acknowledgements: Acknowledgements::default(),
@@ -205,7 +215,10 @@ impl Session {
                     }
                 }
                 Ok(Parsed::Request { consumed }) => match self.take_seen(parser.args(&buffer), turn) {
-                    Taken::Yes => buffer.advance(consumed),
+                    Taken::Yes => {
+                        buffer.advance(consumed);
+                        self.look_ahead(&buffer, turn);
+                    }
                     Taken::Blocked => {
                         self.parsed = Some(consumed);
                         self.stall = Some(Stall::Commands);
@@ -224,6 +237,24 @@ impl Session {
         self.send_batch(turn);
     }
 
+    /// A request was taken, and `rest` follows it. If it was a read the next ones mostly are, too: their keys are touched, so that they wait
+    /// for memory together. What is no key, or is in another database by then, is touched for nothing.
+    fn look_ahead(&mut self, rest: &[u8], turn: &Turn<'_>) {
+        self.touched = self.touched.saturating_sub(1);
+        if self.touched > 0 || rest.is_empty() || !self.pipeline.is_reading() {
+            return;
+        }
+        let (mut parser, mut rest) = (Parser::new(), rest.get(..AHEAD_BYTES_MAX).unwrap_or(rest));
+        let mut hashes = [0; TOUCHED_MAX];
+        for hash in &mut hashes {
+            let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) else { break };
+            *hash = KeyRef::new(self.settings.db, parser.args(rest).arg(1)).hash64();
+            rest = rest.get(consumed..).unwrap_or_default();
+            self.touched += 1;
+        }
+        turn.node.store.touch(hashes.into_iter().take(self.touched));
+    }
+
     /// Takes `request`, which `parser` has just found, if the links to peers have room for what it may send.
     fn take_long(&mut self, request: Bytes, parser: &Parser, turn: &mut Turn<'_>) {
         if !turn.shell.outboxes.have_room(turn.now.mono, true) {
@@ -236,66 +267,6 @@ impl Session {
             turn.shell.outboxes.operands.lend(Bytes::new());
         }
         self.long = self.stall.map(|_| request);
-    }
-
-    /// Hands the outcome of operation `first` in, which may be that of several commands.
-    pub fn complete(&mut self, first: u32, outcome: &Outcome, turn: &mut Turn<'_>) {
-        for number in 0..self.take_batch(first) {
-            self.complete_one(first.wrapping_add(number.into()), usize::from(number), outcome, turn);
-        }
-    }
-
-    fn complete_one(&mut self, sequence: u32, number: usize, outcome: &Outcome, turn: &mut Turn<'_>) {
-        if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, turn.now.wall.0) {
-            let micros = self.record(command, started_us, turn);
-            if slowlog::is_slow(turn.config, micros) {
-                // Its arguments are gone: to keep them would cost every hot command time, and few are slow.
-                let words = [command.name.to_uppercase().into_bytes(), slowlog::NOT_KEPT.to_vec()];
-                self.log_slow(micros, words.iter().map(Vec::as_slice), turn);
-            }
-            match outcome {
-                Outcome::Record(record) => {
-                    self.connections.metrics.count_lookup(record.is_live(turn.now.wall));
-                }
-                Outcome::Failed(failure) => self.count_failure(command, &failure.to_string()),
-                Outcome::Refused(error) => self.count_failure(command, &error.to_string()),
-                Outcome::Modified(ModifyReply::Answers(answers)) => {
-                    if let Some(Err(refusal)) = answers.get(number) {
-                        self.count_failure(command, &refusal.0);
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Hands the reply of asynchronous command `sequence` in.
-    pub fn complete_reply(
-        &mut self,
-        sequence: u32,
-        reply: &Reply,
-        outdated: &[Outdated],
-        arguments: &Arguments,
-        turn: &mut Turn<'_>,
-    ) {
-        // Nothing else is under way then.
-        self.is_subscribing = false;
-        let done = self.pipeline.complete_with(sequence, |out, resp, _| {
-            let writer = &mut Writer::new(out, resp);
-            reply.write(writer);
-            if !outdated.is_empty() && resp == Resp::Three {
-                tracking::invalidation(outdated).write(writer);
-            }
-        });
-        if let Some((command, started_us)) = done {
-            let micros = self.record(command, started_us, turn);
-            if let Reply::Error(text) = reply {
-                self.count_failure(command, text);
-            }
-            if !command.waits && slowlog::is_slow(turn.config, micros) {
-                self.log_slow(micros, arguments.from(0), turn);
-            }
-        }
     }
 
     /// Sends the client what no command has asked for. RESP2 has no way to.
@@ -558,29 +529,6 @@ impl Session {
         // Only this worker writes it.
         let commands = self.entry.commands.load(Ordering::Relaxed);
         self.entry.commands.store(commands + 1, Ordering::Relaxed);
-    }
-
-    /// Takes the end of a command into the statistics. Answers how many microseconds it took.
-    fn record(&self, command: &Command, started_us: u64, turn: &Turn<'_>) -> u64 {
-        let micros = turn.now.mono.0.saturating_sub(started_us);
-        self.connections.metrics.record(command, micros);
-        let threshold_ms = turn.config.latency_monitor_threshold_ms;
-        let latency = &self.connections.shared.metrics.latency;
-        latency.record(threshold_ms, "command", micros, turn.now.wall.0 / 1_000);
-        micros
-    }
-
-    /// Takes a command into the statistics that answered an error.
-    fn count_failure(&self, command: &Command, text: &str) {
-        self.connections.metrics.count_failed(command);
-        self.connections.shared.metrics.count_error(text);
-    }
-
-    #[cold]
-    fn log_slow<'w>(&self, micros: u64, words: impl ExactSizeIterator<Item = &'w [u8]>, turn: &Turn<'_>) {
-        let (entries_max, seconds) = (turn.config.slowlog_max_len, turn.now.wall.0 / 1_000);
-        let (address, name) = (self.entry.address, &self.settings.name);
-        self.connections.shared.slowlog.record(entries_max, micros, seconds, words, address, name);
     }
 
     pub(super) fn tag(&self, sequence: u32) -> Tag {

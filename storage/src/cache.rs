@@ -194,10 +194,14 @@ impl RowCache {
             let stripe: Option<&MutexGuard<'_, Stripe>> = stripe.as_ref();
             *entry = stripe.and_then(|stripe| stripe.table.find(hash, |entry| entry.hash == hash));
         }
-        let ends = |bytes: &[u8]| bytes.first().copied().unwrap_or(0) ^ bytes.last().copied().unwrap_or(0);
+        let byte = |bytes: &[u8], at| usize::from(bytes.get(at).copied().unwrap_or(0));
+        let touch = |Entry { bytes, collection, .. }: &Entry| {
+            let counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
+            counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
+        };
         let touched = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
             // Of a key without an entry it will be asked whether it is there at all.
-            sum ^ entry.map_or_else(|| u8::from(self.presence.has(hash)), |entry| ends(&entry.bytes))
+            sum ^ entry.map_or_else(|| usize::from(self.presence.has(hash)), touch)
         });
         std::hint::black_box(touched);
     }

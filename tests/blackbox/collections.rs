@@ -207,6 +207,21 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
 }
 
 /// Found by channels_redis: a change was tried for ever, as parts that differ only in whether there is more cannot be made equal.
+/// Such a read is begun anew, when the connection is in another database already.
+#[test]
+fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_database() {
+    let mut cluster = Cluster::start(1);
+    let members: Vec<String> = (0..6_000).map(|number| format!("member:{number}")).collect();
+    assert_eq!(cluster.client(0).run(&format!("SADD set {}", members.join(" "))), Reply::Integer(6_000));
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.restart());
+    cluster.wait_formed();
+    let mut client = cluster.client(0);
+    client.send_raw(b"SISMEMBER set member:7\r\nSCARD set\r\nSELECT 1\r\nSCARD set\r\n").unwrap();
+    let [member, count, _, other] = [(); 4].map(|()| client.read().unwrap());
+    assert_eq!([member, count, other], [1, 6_000, 0].map(Reply::Integer));
+}
+
 #[test]
 fn a_node_that_has_missed_how_a_large_set_was_emptied_neither_shows_it_nor_holds_up_changes() {
     // Neither hints nor repair.

@@ -587,7 +587,7 @@ impl Context {
     }
 }
 
-pub(super) fn unexpected(outcome: Outcome) -> CommandError {
+pub fn unexpected(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),
         Outcome::Refused(error) => CommandError::Modify(error),

@@ -45,7 +45,12 @@ pub async fn read(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Ans
         Err(CommandError::Cluster(Failure::Large)) => return read_there(cx, key, name, words).await,
         read => read?,
     };
-    run_on(&mut drafted(cx, &record), name, words).map(reply)
+    read_in(&record, cx.now(), name, words).map(reply)
+}
+
+/// What the command `name`, which only reads, finds in `record`.
+pub fn read_in(record: &Record, now: UnixMillis, name: &[u8], words: &[&[u8]]) -> Result<Said, CommandError> {
+    run_on(&mut modify::draft(record, now, rand::random()), name, words)
 }
 
 /// What the command `name` answers that only reads.

@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::elements;
+use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Run, categories, flags, key_behind, keys};
 
 /// What rows leave out.
@@ -24,6 +25,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "geodist",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -36,6 +38,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "geohash",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -48,6 +51,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "geopos",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -60,6 +64,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "geosearch",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -7,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -104,6 +109,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "georadius_ro",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -6,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -140,6 +146,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "georadiusbymember_ro",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -5,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],

@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::elements;
+use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Run, categories, flags, keys};
 
 /// What rows leave out.
@@ -53,6 +54,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hget",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -64,6 +66,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hmget",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -89,6 +92,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hexists",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -100,6 +104,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hlen",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -111,6 +116,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hstrlen",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -122,6 +128,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hkeys",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -135,6 +142,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hvals",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -148,6 +156,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hgetall",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -185,6 +194,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hrandfield",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -198,6 +208,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hscan",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],

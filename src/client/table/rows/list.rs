@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::{blocking, elements};
+use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Run, categories, counted_keys, flags, keys};
 
 /// What rows leave out.
@@ -89,6 +90,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "llen",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -100,6 +102,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "lindex",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -112,6 +115,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "lrange",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -176,6 +180,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "lpos",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],

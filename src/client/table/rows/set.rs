@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::elements;
+use crate::client::lookup;
 use crate::client::table::{self, Command, Group, Run, categories, counted_keys, flags, keys};
 
 /// What rows leave out.
@@ -37,6 +38,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "sismember",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -48,6 +50,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "smismember",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -60,6 +63,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "scard",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -71,6 +75,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "smembers",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -98,6 +103,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "srandmember",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -122,6 +128,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "sscan",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],

@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::{blocking, elements};
+use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Run, categories, counted_keys, flags, keys};
 
 /// What rows leave out.
@@ -50,6 +51,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zscore",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -61,6 +63,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zmscore",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -73,6 +76,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zcard",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -84,6 +88,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zcount",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 4,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -96,6 +101,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zlexcount",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 4,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -108,6 +114,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrank",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -120,6 +127,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrevrank",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -132,6 +140,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrange",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -144,6 +153,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrevrange",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -157,6 +167,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrangebyscore",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -170,6 +181,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrevrangebyscore",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -186,6 +198,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrangebylex",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -199,6 +212,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrevrangebylex",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -292,6 +306,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zrandmember",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -305,6 +320,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zscan",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],

@@ -2,6 +2,7 @@
 
 use crate::client::batch;
 use crate::client::commands::{elements, streams};
+use crate::client::lookup;
 use crate::client::table::{
     self, CONTAINER, Command, Group, HELP, Run, categories, flags, half_behind, keys,
 };
@@ -27,6 +28,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "xlen",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -38,6 +40,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "xrange",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -50,6 +53,7 @@ pub(super) const ROWS: &[Command] = &[
     Command {
         name: "xrevrange",
         run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        hot: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],

@@ -1,0 +1,113 @@
+//! How a command that was under way ends: its reply, and what is counted of it.
+
+use gyre_cluster::modify::ModifyReply;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::tracking::Outdated;
+use gyre_protocol::{Reply, Resp, Writer};
+
+use super::Session;
+use crate::client::commands::Arguments;
+use crate::client::table::Command;
+use crate::client::{slowlog, tracking};
+use crate::worker::Turn;
+
+impl Session {
+    /// Hands the outcome of operation `first` in, which may be that of several commands.
+    pub fn complete(&mut self, first: u32, outcome: &Outcome, turn: &mut Turn<'_>) {
+        if let Some(lookup) = self.take_lookup(first) {
+            return self.complete_lookup(lookup, outcome, turn);
+        }
+        for number in 0..self.take_batch(first) {
+            self.complete_one(first.wrapping_add(number.into()), usize::from(number), outcome, turn);
+        }
+    }
+
+    fn complete_one(&mut self, sequence: u32, number: usize, outcome: &Outcome, turn: &mut Turn<'_>) {
+        if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, turn.now.wall.0) {
+            let micros = self.record(command, started_us, turn);
+            if slowlog::is_slow(turn.config, micros) {
+                // Its arguments are gone: to keep them would cost every hot command time, and few are slow.
+                let words = [command.name.to_uppercase().into_bytes(), slowlog::NOT_KEPT.to_vec()];
+                self.log_slow(micros, words.iter().map(Vec::as_slice), turn);
+            }
+            match outcome {
+                Outcome::Record(record) => {
+                    self.connections.metrics.count_lookup(record.is_live(turn.now.wall));
+                }
+                Outcome::Failed(failure) => self.count_failure(command, &failure.to_string()),
+                Outcome::Refused(error) => self.count_failure(command, &error.to_string()),
+                Outcome::Modified(ModifyReply::Answers(answers)) => {
+                    if let Some(Err(refusal)) = answers.get(number) {
+                        self.count_failure(command, &refusal.0);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Hands the reply of asynchronous command `sequence` in.
+    pub fn complete_reply(
+        &mut self,
+        sequence: u32,
+        reply: &Reply,
+        outdated: &[Outdated],
+        arguments: &Arguments,
+        turn: &mut Turn<'_>,
+    ) {
+        // Nothing else is under way then.
+        self.is_subscribing = false;
+        let write = |writer: &mut Writer<'_>| {
+            reply.write(writer);
+            if !outdated.is_empty() && writer.resp() == Resp::Three {
+                tracking::invalidation(outdated).write(writer);
+            }
+        };
+        let error = if let Reply::Error(text) = reply { Some(&**text) } else { None };
+        self.complete_by(sequence, write, error, arguments, turn);
+    }
+
+    /// Answers command `sequence`, which had these `arguments`, by what `write` says. That may be an `error`.
+    pub(in crate::client) fn complete_by(
+        &mut self,
+        sequence: u32,
+        write: impl FnOnce(&mut Writer<'_>),
+        error: Option<&str>,
+        arguments: &Arguments,
+        turn: &Turn<'_>,
+    ) {
+        let done = self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
+        if let Some((command, started_us)) = done {
+            let micros = self.record(command, started_us, turn);
+            if let Some(text) = error {
+                self.count_failure(command, text);
+            }
+            if !command.waits && slowlog::is_slow(turn.config, micros) {
+                self.log_slow(micros, arguments.from(0), turn);
+            }
+        }
+    }
+
+    /// Takes the end of a command into the statistics. Answers how many microseconds it took.
+    pub(super) fn record(&self, command: &Command, started_us: u64, turn: &Turn<'_>) -> u64 {
+        let micros = turn.now.mono.0.saturating_sub(started_us);
+        self.connections.metrics.record(command, micros);
+        let threshold_ms = turn.config.latency_monitor_threshold_ms;
+        let latency = &self.connections.shared.metrics.latency;
+        latency.record(threshold_ms, "command", micros, turn.now.wall.0 / 1_000);
+        micros
+    }
+
+    /// Takes a command into the statistics that answered an error.
+    pub(super) fn count_failure(&self, command: &Command, text: &str) {
+        self.connections.metrics.count_failed(command);
+        self.connections.shared.metrics.count_error(text);
+    }
+
+    #[cold]
+    fn log_slow<'w>(&self, micros: u64, words: impl ExactSizeIterator<Item = &'w [u8]>, turn: &Turn<'_>) {
+        let (entries_max, seconds) = (turn.config.slowlog_max_len, turn.now.wall.0 / 1_000);
+        let (address, name) = (self.entry.address, &self.settings.name);
+        self.connections.shared.slowlog.record(entries_max, micros, seconds, words, address, name);
+    }
+}
