@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Gyre beside redis-server and Valkey, in the same run, on the same cores, with redis-benchmark as the client.
+"""Gyre beside redis-server, Valkey and Kvrocks, in the same run, on the same cores, with redis-benchmark as the client.
 
 All servers run all the time; rounds are interleaved, so that whatever else the machine does hits all alike, and a
 measurement begins when the servers are idle. Every key is loaded first: each GET hits. The tests are those
 of redis-benchmark without arguments, and YCSB's; what it spreads over keys or elements if told so is measured so, and also on one
 ("set 1"), as people first run it. Results are medians over the
-rounds: throughput and its ratio to the faster of those two, p50 and p99, CPU seconds and context switches per million operations of
+rounds: throughput and its ratio to the faster of the first two, p50 and p99, CPU seconds and context switches per million operations of
 all server processes, peak memory. Prints a table, writes JSON and an SVG.
 """
 

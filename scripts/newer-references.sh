@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs a redis-server 7.2 and a Valkey from conda-forge, below the build directory, and prints where they are: more to compare replies with
-# than Debian's redis-server. Prints nothing where there is no micromamba.
+# than Debian's redis-server. Prints nothing where there is no micromamba. Other servers may be named instead: `kvrocks=2.14.0`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -9,7 +9,8 @@ if ! command -v micromamba >/dev/null; then
   exit
 fi
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
-for package in redis-server=7.2.11 valkey-server=9.1.0; do
+[ $# -gt 0 ] || set -- redis-server=7.2.11 valkey-server=9.1.0
+for package; do
   dir="$target/references/$package"
   server="$dir/bin/${package%%=*}"
   if [ ! -x "$server" ] && ! micromamba create -y -q -p "$dir" -c conda-forge "$package" >&2; then

@@ -6,7 +6,7 @@ from statistics import median
 from .systems import REFERENCES
 
 FIELDS = ("rps", "p50_ms", "p99_ms", "cpu_seconds_per_million", "context_switches_per_million")
-COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8484d")
+COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8484d", "#3aa6a6")
 
 
 def summarise(rounds, systems, cases):

@@ -1,4 +1,4 @@
-"""What is measured against what: redis-server, Valkey, one Gyre node, three Gyre nodes.
+"""What is measured against what: redis-server, Valkey, Kvrocks, one Gyre node, three Gyre nodes.
 
 Processes are those of compat/harness: each is a child that is remembered and ended by its own pid.
 """
@@ -40,8 +40,14 @@ class Redis:
     client_flags = ()
     name, title = "redis", "Redis"
     program = "redis-server"
+    # Of conda-forge, if the program is not one of Debian's.
+    package = None
+    flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
     def __init__(self, _binary):
+        if self.package:
+            installer = os.path.join(ROOT, "scripts", "newer-references.sh")
+            self.program = subprocess.check_output([installer, self.package], text=True).strip() or self.program
         self.directory = tempfile.mkdtemp(prefix="gyre-bench-redis-")
         self.port = free_ports(1)[0]
         try:
@@ -52,8 +58,7 @@ class Redis:
 
     def start(self):
         """Starts it, again with the data that is there."""
-        command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory]
-        command += ["--save", "", "--appendonly", "yes", "--appendfsync", "everysec"]
+        command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, *self.flags]
         self.process = Process(command, os.path.join(self.directory, "log"))
         address = f"127.0.0.1:{self.port}"
         wait_until(f"{self.title} answers", lambda: answers(address), READY_SECONDS)
@@ -78,11 +83,16 @@ class Valkey(Redis):
     """Valkey, likewise."""
 
     name, title = "valkey", "Valkey"
+    program, package = "valkey-server", "valkey-server=9.1.0"
 
-    def __init__(self, binary):
-        installed = subprocess.check_output([os.path.join(ROOT, "scripts", "newer-references.sh")], text=True).split()
-        self.program = next((path for path in installed if path.endswith("valkey-server")), "valkey-server")
-        super().__init__(binary)
+
+class Kvrocks(Redis):
+    """Kvrocks, which keeps its data in RocksDB, too, with the caches that `Large` has. It writes a log, and does not sync it."""
+
+    name, title = "kvrocks", "Kvrocks, data 10 x caches"
+    program, package = "kvrocks", "kvrocks=2.14.0"
+    flags = ("--workers", "2", "--rocksdb.block_cache_size", "16", "--rocksdb.write_buffer_size", "8", "--rocksdb.compression", "lz4")
+    tests = ("set", "get")
 
 
 class Gyre:
@@ -166,9 +176,10 @@ class Three(Gyre):
     flags = ("--workers", "1")
 
 
-SYSTEMS = {system.name: system for system in (Redis, Valkey, One, Secure, Small, Large, Three)}
-REFERENCES = ("redis", "valkey") if shutil.which("micromamba") or shutil.which("valkey-server") else ("redis",)
-DEFAULT_SYSTEMS = (*REFERENCES, "one", "tls", "small", "large", "three")
+SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Secure, Small, Large, Three)}
+AT_HAND = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
+REFERENCES = ("redis", "valkey") if "valkey" in AT_HAND else ("redis",)
+DEFAULT_SYSTEMS = ("redis", *AT_HAND, "one", "tls", "small", "large", "three")
 
 
 def load(port, keys, value_bytes):
