@@ -24,7 +24,7 @@ const IN_LINE_FOR: Duration = Duration::from_secs(1);
 /// And so long before it looks again if nobody does.
 const LEADERLESS: Duration = Duration::from_millis(100);
 /// So long a client of another node keeps its place once it is woken, if nothing is heard of it: that node may be gone.
-const KEPT_FOR: Duration = Duration::from_millis(250);
+const KEPT_FOR: Duration = Duration::from_millis(50);
 /// Begins a request to be put in line.
 const WAIT: &[u8] = b"wait";
 /// Begins one to leave it.

@@ -1,7 +1,7 @@
 //! Who waits for a key to get something, as `BLPOP` does. The node that leads the changes of a key keeps them in line.
 //!
-//! Whoever is woken keeps its place while it tries what it wants, and nobody else is woken to take from that key meanwhile: two that try at
-//! once may pass each other. When it leaves, the next one is woken if something is left. If somebody was faster it comes back to its old place.
+//! Whoever is woken keeps its place while it tries what it wants. The next one is woken when the key has changed, as by what it has taken, or
+//! when it leaves; but not by both, since two that try at once may pass each other. If somebody was faster it comes back to its old place.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -43,10 +43,18 @@ struct Waiting {
     wake: Option<oneshot::Sender<()>>,
 }
 
+/// Those that wait for one key.
+#[derive(Default)]
+struct Line {
+    places: BTreeMap<Place, Waiting>,
+    /// Who was woken last to take from the key and has not left yet, and the digest of what it was woken for.
+    taker: Option<(Place, Option<u64>)>,
+}
+
 /// All that wait on this node, by the hash of their key.
 #[derive(Default)]
 pub struct Waits {
-    keys: Mutex<HashMap<u64, BTreeMap<Place, Waiting>>>,
+    keys: Mutex<HashMap<u64, Line>>,
     count: AtomicUsize,
     next: AtomicU64,
     /// Clients of other nodes, by a number of theirs. Dropping this has them leave the line.
@@ -76,9 +84,11 @@ impl Waits {
         self.count.fetch_add(1, Ordering::SeqCst);
         let mut keys = self.keys.lock();
         let line = keys.entry(hash).or_default();
-        line.insert(place, waiting);
-        // It may have come since the client has looked.
-        wake(line, store, now);
+        line.places.insert(place, waiting);
+        // It may have come since the client has looked. What is not in memory may never be: whoever was sent to look would do so without end.
+        if store.try_read(key).is_ok_and(|record| record.is_some_and(|record| wanted.is_in(&record, now))) {
+            line.wake(store, now);
+        }
         InLine { waits: self, hash, place, store, now, woken }
     }
 
@@ -114,27 +124,35 @@ impl Waits {
         let mut keys = self.keys.lock();
         for hash in hashes {
             if let Some(line) = keys.get_mut(&hash) {
-                wake(line, store, now);
+                line.wake(store, now);
             }
         }
-        let is_late = |line: &BTreeMap<Place, Waiting>| line.keys().any(|(_, number)| *number >= next);
-        keys.values_mut().filter(|line| is_late(line)).for_each(|line| wake(line, store, now));
+        let is_late = |line: &Line| line.places.keys().any(|(_, number)| *number >= next);
+        keys.values_mut().filter(|line| is_late(line)).for_each(|line| line.wake(store, now));
     }
 }
 
-/// Wakes all in `line` that only read what they find, and the first that would take it, unless one is about to.
-fn wake(line: &mut BTreeMap<Place, Waiting>, store: &Store, now: UnixMillis) {
-    let Some(first) = line.values().next() else { return };
-    // What is not in memory they have to look for.
-    let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
-    let mut is_taken = line.values().any(|waiting| waiting.wake.is_none() && waiting.wanted.unlike.is_none());
-    for Waiting { wanted, wake, .. } in line.values_mut() {
-        let finds_it = record.as_ref().is_none_or(|record| wanted.is_in(record, now));
-        if finds_it
-            && (wanted.unlike.is_some() || !std::mem::replace(&mut is_taken, true))
-            && let Some(wake) = wake.take()
-        {
-            let _ = wake.send(());
+impl Line {
+    /// Wakes all that only read what they find, or the first that would take it; nobody if one was woken for the very same.
+    fn wake(&mut self, store: &Store, now: UnixMillis) {
+        let Some(first) = self.places.values().next() else { return };
+        // What is not in memory they have to look for.
+        let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
+        let digest = record.as_ref().map(Record::digest);
+        let is_empty = record.as_ref().is_some_and(|record| record.kind(now).is_none());
+        if is_empty || self.taker.is_some_and(|(_, seen)| seen == digest) {
+            return;
+        }
+        for (place, Waiting { wanted, wake, .. }) in &mut self.places {
+            if record.as_ref().is_none_or(|record| wanted.is_in(record, now))
+                && let Some(wake) = wake.take()
+            {
+                let _ = wake.send(());
+                if wanted.unlike.is_none() {
+                    self.taker = Some((*place, digest));
+                    return;
+                }
+            }
         }
     }
 }
@@ -154,9 +172,11 @@ impl Drop for InLine<'_> {
     fn drop(&mut self) {
         let mut keys = self.waits.keys.lock();
         if let Some(line) = keys.get_mut(&self.hash) {
-            line.remove(&self.place);
-            wake(line, self.store, self.now);
-            if line.is_empty() {
+            line.places.remove(&self.place);
+            if line.taker.take_if(|(taker, _)| *taker == self.place).is_some() {
+                line.wake(self.store, self.now);
+            }
+            if line.places.is_empty() {
                 keys.remove(&self.hash);
             }
         }
@@ -166,7 +186,7 @@ impl Drop for InLine<'_> {
 
 #[cfg(test)]
 mod tests {
-    use gyre_storage::{Body, Cell, Patch, Place as At, Row, Version};
+    use gyre_storage::{Body, Cell, MemoryDisk, Patch, Place as At, Row, StoreOptions, Version};
 
     use super::*;
 
@@ -207,16 +227,34 @@ mod tests {
     }
 
     #[test]
-    fn the_next_one_is_woken_only_when_the_first_has_left() {
+    fn the_next_one_is_woken_by_a_change_or_by_the_first_leaving_but_not_by_both() {
         let (waits, store) = (Waits::default(), Store::in_memory());
         let join = |since| waits.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since));
         let (first, second) = (join(1), join(2));
+        // The same row again is no change.
         push(&waits, &store, 1, b"k", Kind::List);
-        push(&waits, &store, 2, b"k", Kind::List);
+        push(&waits, &store, 1, b"k", Kind::List);
         let third = join(3);
         assert!(is_woken(&first) && !is_woken(&second) && !is_woken(&third));
+        push(&waits, &store, 2, b"k", Kind::List);
+        assert!(is_woken(&second));
         drop(first);
-        assert!(is_woken(&second) && !is_woken(&third));
+        assert!(!is_woken(&third));
+        drop(second);
+        assert!(is_woken(&third));
+    }
+
+    #[test]
+    fn who_comes_is_not_sent_to_look_for_what_is_not_in_memory() {
+        let waits = Waits::default();
+        let store = Store::open_memory(
+            &MemoryDisk::new(),
+            &StoreOptions { row_cache_bytes: 0, large_elements: 0, ..StoreOptions::new("") },
+        )
+        .unwrap();
+        push(&waits, &store, 1, b"k", Kind::Set);
+        assert_eq!(store.try_read(KeyRef::new(0, b"k")).unwrap(), None);
+        assert!(!is_woken(&waits.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(1))));
     }
 
     #[test]

@@ -218,7 +218,7 @@ fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_data
     cluster.wait_formed();
     let mut client = cluster.client(0);
     client.send_raw(b"SISMEMBER set member:7\r\nSCARD set\r\nSELECT 1\r\nSCARD set\r\n").unwrap();
-    let [member, count, _, other] = [(); 4].map(|()| client.read().unwrap());
+    let [member, count, _, other] = [(); 4].map(|()| client.receive().unwrap());
     assert_eq!([member, count, other], [1, 6_000, 0].map(Reply::Integer));
 }
 
