@@ -344,14 +344,17 @@ impl Session {
             return taken;
         }
         match command.run {
-            // Earlier commands go by the settings of their time, and are seen in the slow log.
-            Run::AtOnce(_) if !command.is_of_connection() && !self.pipeline.may_begin(0, Access::Barrier) => {
-                Taken::Blocked
-            }
+            Run::AtOnce(_) if !self.may_answer_at_once(command) => Taken::Blocked,
             Run::AtOnce(run) => self.answer_at_once(command, run, args, turn),
             Run::Task(run) => self.start_task(command, run, args, turn),
             Run::Subcommands => self.refuse(&table::wrong_arity(command)),
         }
+    }
+
+    /// Earlier commands go by the settings of their time, and are seen in the slow log. Those on one key have taken along what they need of the
+    /// connection; a transaction looks at it while it runs, and may change it.
+    fn may_answer_at_once(&self, command: &Command) -> bool {
+        self.pipeline.may_begin(0, if command.is_of_connection() { Access::Read } else { Access::Barrier })
     }
 
     /// Whether it matters to others what `command` does: copies that clients keep are entered, changes told.

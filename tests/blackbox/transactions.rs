@@ -198,6 +198,7 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
 
 /// Who was woken by both keys once woke two others, and one in 200 times the later of these came first.
 #[test]
+#[ignore = "counts on a machine that does not stall: make nightly"]
 fn those_who_wait_for_two_keys_are_served_in_their_order() {
     let cluster = Cluster::start(3);
     let mut pusher = cluster.client(0);
@@ -217,7 +218,7 @@ fn those_who_wait_for_two_keys_are_served_in_their_order() {
         }
         let popped = [(&one, "1"), (&one, "2"), (&other, "3")];
         let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
-        passed += usize::from(waiters.each_mut().map(|waiter| waiter.read().unwrap()) != popped);
+        passed += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
     // Once a second each looks by itself: on a busy machine that may be the very moment.
     assert!(passed <= 1, "in {passed} of {rounds} rounds somebody was passed");
@@ -267,4 +268,24 @@ fn a_transaction_may_call_the_function_that_it_has_loaded() {
     );
     client.run("FCALL f 0");
     assert_eq!(client.run("EXEC").array(), [Reply::bulk("l"), Reply::Integer(1)]);
+}
+
+#[test]
+fn what_follows_a_transaction_in_a_pipeline_does_not_change_the_connection_before_it() {
+    let cluster = Cluster::start(3);
+    for node in 0..3 {
+        for (requests, expected) in [
+            ("MULTI, HGETALL none, EXEC, HELLO 3, ", "+OK\r\n+QUEUED\r\n*1\r\n*0\r\n%"),
+            ("EVAL return{map={}} 1 none, HELLO 3, ", "*0\r\n%"),
+        ] {
+            let mut client = cluster.client(node);
+            client.send_raw(requests.replace(", ", "\r\n").as_bytes()).unwrap();
+            client.finish_sending();
+            let replies = String::from_utf8(client.rest().unwrap()).unwrap();
+            assert!(replies.starts_with(expected), "{requests}: {replies:?}");
+        }
+    }
+    let mut client = cluster.client(0);
+    client.pipeline(&["MULTI", "SELECT 1", "EXEC", "SELECT 2"].map(String::from));
+    assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
