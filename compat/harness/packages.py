@@ -4,6 +4,7 @@ The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. An inst
 hash of its requirements, so a changed pin makes a new one and an unchanged pin costs nothing.
 """
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -70,12 +71,16 @@ def home_of(kind, requirements, salt=""):
 def once(home, install):
     """Runs `install` unless it has completed before; a half-made installation is made anew."""
     stamp = os.path.join(home, ".complete")
-    if os.path.exists(stamp):
-        return
-    shutil.rmtree(home, ignore_errors=True)
-    install()
-    with open(stamp, "w") as file:
-        file.write("")
+    os.makedirs(os.path.dirname(home), exist_ok=True)
+    # Two runs side by side would each throw away what the other has begun.
+    with open(f"{home}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if os.path.exists(stamp):
+            return
+        shutil.rmtree(home, ignore_errors=True)
+        install()
+        with open(stamp, "w") as file:
+            file.write("")
 
 
 def run(command, **options):
