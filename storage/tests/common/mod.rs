@@ -141,14 +141,18 @@ pub(crate) fn siblings<'a>(
     Row { cell: Cell::Siblings { actor }, body, ..set(key, hlc, b"") }
 }
 
+/// Stores every one of `rows`: in one batch, unless a string would give way to the next there.
 pub(crate) fn commit(store: &Store, rows: &[Row<'_>]) {
+    let is_kept = |row: &Row<'_>, next: &Row<'_>| {
+        (row.key, row.cell, next.cell) != (next.key, Cell::Register, Cell::Register)
+    };
     let mut batch = store.batch();
-    for row in rows {
-        batch.push(row);
+    for rows in rows.chunk_by(is_kept) {
+        rows.iter().for_each(|row| batch.push(row));
+        assert_eq!(batch.len(), rows.len());
+        store.commit(&mut batch).unwrap();
+        assert!(batch.is_empty(), "a commit clears the batch");
     }
-    assert_eq!(batch.len(), rows.len());
-    store.commit(&mut batch).unwrap();
-    assert!(batch.is_empty(), "a commit clears the batch");
 }
 
 pub(crate) fn read(store: &Store, key: &[u8]) -> Record {
