@@ -33,7 +33,7 @@ const NAMED: &[(&str, Kind, Names)] = &[
     ("zscore", Kind::SortedSet, Names::One(0)),
     ("zmscore", Kind::SortedSet, Names::All),
     ("zadd", Kind::SortedSet, Names::LastOf(2)),
-    ("zincrby", Kind::SortedSet, Names::One(1)),
+    ("zincrby", Kind::SortedSet, Names::LastOf(2)),
     ("zrem", Kind::SortedSet, Names::All),
     ("geoadd", Kind::SortedSet, Names::LastOf(3)),
     ("geopos", Kind::SortedSet, Names::All),
