@@ -220,7 +220,7 @@ impl ModifyOp {
 
     /// Whether it has too little of `record`: what is new must not stand among elements that have expired, so all of them are to be deleted.
     fn needs_all(&self, cx: &Context<'_>, record: &Record) -> bool {
-        record.has_expired(cx.now.wall)
+        record.has_remains(cx.now.wall)
             && matches!(cx.key.extent, Extent::Places(_))
             && self.modify.modify().value_len() > 0
     }

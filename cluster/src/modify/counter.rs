@@ -47,7 +47,7 @@ fn sum(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64))
         return NewRow::register(text, None, expiry, now);
     }
     let base = record.base();
-    let own = record.counters().find(|cell| cell.actor == actor && cell.base == base);
+    let own = record.counting().find(|cell| cell.actor == actor);
     // The own sum may wrap although the value does not: other actors' sums make up for it, modulo 2^64.
     let sum = own.map_or(0, |cell| cell.sum).wrapping_add(delta);
     NewRow { cell: Cell::Counter { actor }, body: NewBody::Counter { base, sum }, expiry: None }

@@ -126,13 +126,13 @@ pub(super) fn patched(record: &Record, draft: Draft, now: UnixMillis) -> Option<
         let is_left = record.elements().is_some_and(was_there) && !record.is_live(now);
         return is_left.then(NewRow::tombstone);
     }
-    if record.has_expired(now) {
+    if record.has_remains(now) {
         renew(&mut patch, record);
     }
     Some(of_patch(patch))
 }
 
-/// What the key had has expired. What `patch` adds is not that, and does not expire with it.
+/// What the key had is over. What `patch` adds is not that, and does not expire with it.
 pub(super) fn renew(patch: &mut Patch, record: &Record) {
     let changed = patch.places();
     let old = record.elements().into_iter().flat_map(Elements::places);
@@ -193,10 +193,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use gyre_collections::Answer;
-    use gyre_storage::{Hlc, KeyRef, Version, View};
+    use gyre_storage::siblings::Dot;
+    use gyre_storage::{Hlc, KeyRef, Version, View, parse_integer};
     use proptest::prelude::*;
 
-    use super::super::{ExpireCondition, apply};
+    use super::super::context::CausalContext;
+    use super::super::{ExpireCondition, apply, apply_in_context};
     use super::*;
 
     #[derive(Clone, Copy, Debug)]
@@ -206,6 +208,10 @@ mod tests {
         Push(u8),
         Set,
         Append,
+        Increment,
+        /// With a context that has seen everything; for so many milliseconds.
+        SetSibling(u64),
+        DeleteSiblings,
         Delete,
         Expire(u64),
         Persist,
@@ -216,36 +222,41 @@ mod tests {
 
     #[derive(Clone, Debug, PartialEq)]
     enum Value {
-        String,
+        /// With the number that it is, if it is one.
+        String(Option<i64>),
         Set(BTreeSet<u8>),
         List(Vec<u8>),
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         let step = prop_oneof![
-            6 => (0u8..5).prop_map(Step::Add),
-            4 => (0u8..5).prop_map(Step::Remove),
-            2 => (0u8..5).prop_map(Step::Push),
+            5 => (0u8..2).prop_map(Step::Add),
+            5 => (0u8..2).prop_map(Step::Remove),
+            1 => (0u8..5).prop_map(Step::Push),
+            3 => Just(Step::Increment),
+            1 => (1u64..40).prop_map(Step::SetSibling),
+            2 => Just(Step::DeleteSiblings),
             1 => Just(Step::Set),
             1 => Just(Step::Append),
             1 => Just(Step::Delete),
-            2 => (1u64..20).prop_map(Step::Expire),
+            3 => (1u64..20).prop_map(Step::Expire),
             1 => Just(Step::Persist),
-            2 => (1u64..20).prop_map(Step::Wait),
+            3 => (1u64..20).prop_map(Step::Wait),
             1 => Just(Step::Close),
         ];
         prop::collection::vec(step, 0..60)
     }
 
-    fn change(step: Step, record: &Record, now: UnixMillis) -> Result<Change, ModifyError> {
+    fn change(step: Step, record: &Record, now: UnixMillis, dot: Dot) -> Result<Change, ModifyError> {
         let command = |name: &[u8], member: u8| {
             let mut commands = Vec::new();
             put_command(&mut commands, name, [&[member][..]].into_iter());
-            let change = apply(&Modify::Run { commands: &commands }, record, now, 1)?;
+            let change = apply(&Modify::Run { commands: &commands }, record, now, dot.actor)?;
             let is_refused = change.reply == ModifyReply::Answers(vec![Err(Refusal::WRONG_TYPE)]);
             if is_refused { Err(ModifyError::WrongType) } else { Ok(change) }
         };
-        let set = ExpiryChange::Clear;
+        let (set, context) = (ExpiryChange::Clear, &mut Vec::new());
+        CausalContext::of(record).encode(context);
         match step {
             Step::Add(member) => command(b"SADD", member),
             Step::Remove(member) => command(b"srem", member),
@@ -253,13 +264,19 @@ mod tests {
             Step::Set => {
                 let condition = SetCondition::Always;
                 apply(
-                    &Modify::Set { value: b"", form: None, condition, expiry: set, get: false },
+                    &Modify::Set { value: b"5", form: None, condition, expiry: set, get: false },
                     record,
                     now,
                     1,
                 )
             }
             Step::Append => apply(&Modify::Append { value: b"x", bytes_max: 9_999 }, record, now, 1),
+            Step::Increment => apply(&Modify::Add { delta: 1 }, record, now, dot.actor),
+            Step::SetSibling(ms) => {
+                let expiry = Some(UnixMillis(now.0 + ms));
+                apply_in_context(&Modify::SetSibling { context, value: b"7", expiry }, record, now, dot)
+            }
+            Step::DeleteSiblings => apply_in_context(&Modify::DeleteSiblings { context }, record, now, dot),
             Step::Delete => apply(&Modify::Delete, record, now, 1),
             Step::Expire(ms) => {
                 let (at, condition) = (UnixMillis(now.0 + ms), ExpireCondition::Always);
@@ -280,8 +297,11 @@ mod tests {
         let expiry = old.as_ref().and_then(|(_, expiry)| *expiry);
         let value = old.map(|(value, _)| value);
         let new = match (step, value) {
-            (Step::Delete, _) => None,
-            (Step::Set, _) => return Some(Some((Value::String, None))),
+            (Step::Delete, _) | (Step::DeleteSiblings, None | Some(Value::String(_))) => None,
+            (Step::SetSibling(ms), None | Some(Value::String(_))) => {
+                return Some(Some((Value::String(Some(7)), Some(now + ms))));
+            }
+            (Step::Set, _) => return Some(Some((Value::String(Some(5)), None))),
             (Step::Expire(ms), value) => return Some(value.map(|value| (value, Some(now + ms)))),
             (Step::Persist, value) => return Some(value.map(|value| (value, None))),
             (Step::Add(member), None) => Some(Value::Set([member].into())),
@@ -299,7 +319,9 @@ mod tests {
                 list.push(member);
                 Some(Value::List(list))
             }
-            (Step::Append, None | Some(Value::String)) => Some(Value::String),
+            (Step::Append, None | Some(Value::String(_))) => Some(Value::String(None)),
+            (Step::Increment, None) => Some(Value::String(Some(1))),
+            (Step::Increment, Some(Value::String(Some(number)))) => Some(Value::String(Some(number + 1))),
             (Step::Wait(_) | Step::Close, value) => value,
             _ => return None,
         };
@@ -316,21 +338,23 @@ mod tests {
                 Value::List(names(Kind::List).map(|item| item.value()[0]).collect())
             }
             View::Elements(kind) => panic!("{kind:?}"),
-            _ => Value::String,
+            string => Value::String(parse_integer(&string.text()?)),
         };
         Some((value, record.expiry(now).map(|at| at.0)))
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5_000))]
+
         #[test]
         fn a_key_is_what_was_made_of_it_last(steps in steps()) {
             let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
             for (number, step) in steps.into_iter().enumerate() {
-                let changed = change(step, &record, UnixMillis(now));
+                let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
+                let changed = change(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
                 match expected(model.clone(), step, now) {
-                    None => prop_assert_eq!(changed, Err(ModifyError::WrongType), "{:?} of {:?}", step, model),
+                    None => prop_assert!(matches!(changed, Err(ModifyError::WrongType | ModifyError::NotAnInteger)), "{:?} of {:?}", step, model),
                     Some(new) => {
-                        let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
                         if let Some(row) = changed.unwrap().row {
                             record = record.merge(&Record::of_row(&row.row(KeyRef::new(0, b"k"), version)));
                         }
@@ -342,8 +366,29 @@ mod tests {
                     model = model.filter(|(_, expiry)| expiry.is_none_or(|at| at > now));
                 }
                 prop_assert_eq!(shown(&record, UnixMillis(now)), model.clone(), "after {:?}", step);
+                prop_assert_eq!(record.is_live(UnixMillis(now)), model.is_some(), "after {:?}", step);
                 if let (Step::Close, None) = (step, &model) {
                     prop_assert!(record.elements().is_none_or(|elements| elements.kind().is_none()));
+                }
+            }
+        }
+
+        #[test]
+        fn all_commands_see_the_same_of_what_two_sides_have_made(steps in steps(), sides in any::<u64>(), meetings in any::<[u64; 2]>()) {
+            let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
+            for (number, step) in (0..).zip(steps) {
+                let side = sides >> number & 1;
+                let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
+                let dot = Dot { event: version.hlc.0, actor: version.node };
+                if let Ok(Change { row: Some(row), .. }) = change(step, record, now, dot) {
+                    *record = record.merge(&Record::of_row(&row.row(KeyRef::new(0, b"k"), version)));
+                }
+                now.0 += if let Step::Wait(ms) = step { ms } else { 0 };
+                let both = records[0].merge(&records[1]);
+                let kind = both.view(now).and_then(|view| if let View::Elements(kind) = view { Some(kind) } else { None });
+                prop_assert_eq!((both.is_live(now), both.kind(now)), (both.view(now).is_some(), kind));
+                if (meetings[0] & meetings[1]) >> number & 1 == 1 {
+                    records = [both.clone(), both];
                 }
             }
         }

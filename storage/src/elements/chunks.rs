@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use super::{Elements, Kind, Place};
 use crate::hyperloglog::HyperLogLog;
+use crate::version::Version;
 
 /// So many bytes are written to change one: an entry of the store should not be much smaller. Half of that is written to append one.
 pub const CHUNK_BYTES: usize = 4 << 10;
@@ -17,7 +18,8 @@ pub const CHUNK_BYTES: usize = 4 << 10;
 const CHUNKS_MAX: u128 = 1 << 20;
 
 impl Place {
-    /// What says that the register's value is not that of the key any more: all of it stands in chunks, or it has expired.
+    /// What says that the register's value is not that of the key any more: all of it stands in chunks, or it has expired, and
+    /// with it what was counted on it.
     pub const REWRITTEN: Place = Place { kind: Kind::Chunk, at: u128::MAX };
 
     /// Whether what is there makes a string, and no collection: a part of it, or what was added to it.
@@ -39,7 +41,12 @@ impl Place {
 impl Elements {
     /// Whether the register's value counts no more.
     pub(crate) fn is_rewritten(&self) -> bool {
-        self.get(Place::REWRITTEN).is_some()
+        self.rewritten_at().is_some()
+    }
+
+    /// Since when that is so.
+    pub(crate) fn rewritten_at(&self) -> Option<Version> {
+        self.get(Place::REWRITTEN).map(|mark| mark.version)
     }
 
     fn has_chunks(&self) -> bool {

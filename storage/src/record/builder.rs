@@ -76,7 +76,7 @@ impl<'a> RecordBuilder<'a> {
 
     /// Whether the string of `version` was put in chunks since.
     pub(crate) fn is_rewritten_since(&self, version: Version) -> bool {
-        self.elements.get(Place::REWRITTEN).is_some_and(|rewritten| rewritten.version > version)
+        self.elements.rewritten_at().is_some_and(|at| at > version)
     }
 
     pub(crate) fn has_counters(&self) -> bool {

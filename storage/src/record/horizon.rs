@@ -1,6 +1,6 @@
 //! Records below horizons: what a flush has deleted, and deletions that are over and done with.
 
-use super::{CounterCell, EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
+use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
 use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
@@ -63,10 +63,9 @@ impl Record {
         let Some(register) = self.register().filter(|r| r.version.hlc <= horizon && !self.is_ghost()) else {
             return false;
         };
-        let counts = |cell: CounterCell| cell.base == register.version;
         let is_deleted = match self.string_expiry() {
             Some(_) => has_expired,
-            None => !self.has_string() && !self.counters().any(counts),
+            None => !self.has_string() && self.counting().next().is_none(),
         };
         // What counts on something newer has outlived the register: its database was flushed in between.
         is_deleted && self.counters().all(|cell| cell.base <= register.version)

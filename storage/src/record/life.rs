@@ -1,6 +1,7 @@
 //! Until when a key lives, as its rows say.
 
 use super::{Record, Register};
+use crate::elements::Elements;
 use crate::row::{Body, Row};
 use crate::version::{UnixMillis, Version};
 
@@ -51,38 +52,37 @@ impl Record {
     /// Until when the key lives, when all rows at or before `horizon` are gone: it has a [view](Record::view) before that,
     /// and none after. Costs little for what is not written with contexts.
     pub(crate) fn life(&self, horizon: Version) -> Life {
+        let elements = self.elements().map(|elements| elements.since(horizon));
+        let collection = elements.filter(|elements| elements.kind().is_some());
+        // A string shows before elements.
+        self.string_life(horizon)
+            .max(collection.map_or(Life::NONE, |elements| Life::until(elements.expiry())))
+    }
+
+    /// Until when it is a string.
+    pub(super) fn string_life(&self, horizon: Version) -> Life {
         if self.has_sibling_cells() {
-            return self.under_horizon(horizon).life_of_siblings();
-        }
-        match self
-            .elements()
-            .map(|elements| elements.since(horizon))
-            .filter(|elements| elements.kind().is_some())
-        {
-            // A string shows before elements.
-            Some(elements) => self.plain_life(horizon).max(Life::until(elements.expiry())),
-            None => self.plain_life(horizon),
+            self.under_horizon(horizon).life_of_siblings()
+        } else {
+            self.plain_life(horizon)
         }
     }
 
-    pub(super) fn plain_life(&self, horizon: Version) -> Life {
-        if let Some(elements) = self.elements().map(|elements| elements.since(horizon))
-            && (elements.has_string() || elements.deadline().is_some() || elements.is_rewritten())
-        {
-            let register = self.register().filter(|register| register.version > horizon);
-            let is_there = elements.has_string()
-                || register.is_some_and(|register| register.value.is_some()) && !elements.is_rewritten();
-            let expiry = elements.deadline().unwrap_or_else(|| register.and_then(|register| register.expiry));
-            return if is_there { Life::until(expiry) } else { Life::NONE };
-        }
+    /// Until when there is a [plain view](Record::plain_view).
+    fn plain_life(&self, horizon: Version) -> Life {
         let register = self.register().filter(|register| register.version > horizon);
-        if register.is_some_and(|register| register.value.is_some() || register.is_swept()) {
-            return register.map_or(Life::NONE, |register| register.life());
+        let elements = self.elements().map(|elements| elements.since(horizon));
+        let elements = elements.as_deref();
+        let is_there = register.is_some_and(|register| register.value.is_some())
+            && !elements.is_some_and(Elements::is_rewritten)
+            || elements.is_some_and(Elements::has_string)
+            || self.counting_above(horizon).next().is_some();
+        match elements.and_then(Elements::deadline) {
+            _ if !is_there => Life::NONE,
+            Some(deadline) => Life::until(deadline),
+            None if register.is_some_and(|register| register.is_swept()) => Life::NONE,
+            None => Life::until(register.and_then(|register| register.expiry)),
         }
-        // Counters count on the tombstone, or where there is nothing.
-        let base = register.map_or(horizon, |register| register.version);
-        let counts = self.counters().any(|cell| cell.base == base && cell.version > horizon);
-        if counts { Life::FOREVER } else { Life::NONE }
     }
 
     /// The longest life of any value that is shown.

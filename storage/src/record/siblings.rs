@@ -178,7 +178,7 @@ impl Record {
         if register != base {
             return None;
         }
-        let counters = self.counters().filter(|cell| cell.base == base).map(|cell| cell.version.hlc.0);
+        let counters = self.counting().map(|cell| cell.version.hlc.0);
         let value = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
         let changed = self.elements().filter(|elements| elements.has_string()).map(|own| own.newest().hlc.0);
         let event = counters.chain(value).chain(changed).max()?;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{Collection, Record};
+use super::{Collection, CounterCell, Record};
 use crate::elements::{Elements, Kind, Text};
 use crate::row::Form;
 use crate::version::{UnixMillis, Version};
@@ -33,10 +33,12 @@ impl<'a> View<'a> {
 impl Record {
     /// What a client sees at `now`: `None` when the key does not exist. Of several siblings the newest.
     pub fn view(&self, now: UnixMillis) -> Option<View<'_>> {
-        if self.has_sibling_cells() {
-            return self.siblings(now).first().map(|sibling| sibling.value);
-        }
-        self.plain_view(now).or_else(|| self.shown_kind(now).map(View::Elements))
+        let string = if self.has_sibling_cells() {
+            self.siblings(now).first().map(|sibling| sibling.value)
+        } else {
+            self.plain_view(now)
+        };
+        string.or_else(|| self.shown_kind(now).map(View::Elements))
     }
 
     /// Whether the key exists at `now`: whether it has a [view](Record::view), which may take time to put together.
@@ -48,8 +50,7 @@ impl Record {
     pub fn kind(&self, now: UnixMillis) -> Option<Kind> {
         // Most keys have no elements.
         self.elements()?;
-        let is_string = self.has_sibling_cells() || self.plain_life(Version::ZERO).is_left_at(now);
-        if is_string { None } else { self.shown_kind(now) }
+        if self.string_life(Version::ZERO).is_left_at(now) { None } else { self.shown_kind(now) }
     }
 
     /// The string of the key at `now`, if it is one that was written without a context and to which nobody has added.
@@ -83,6 +84,11 @@ impl Record {
         }
     }
 
+    /// Whether the key has ended without a tombstone: it has expired, or its last sibling is gone. Its rows are still there.
+    pub fn has_remains(&self, now: UnixMillis) -> bool {
+        self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
+    }
+
     /// Whether the value was freed here, though others had prolonged it: they must give it back.
     pub(super) fn is_swept_too_early(&self) -> bool {
         let is_prolonged = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
@@ -108,10 +114,22 @@ impl Record {
         elements.kind()
     }
 
+    /// The counter cells that make up the number: those on the newest register row (or on its absence, or on its tombstone), unless
+    /// that had expired and the key has [begun anew](crate::Place::REWRITTEN) since.
+    pub fn counting(&self) -> impl Iterator<Item = CounterCell> + '_ {
+        self.counting_above(Version::ZERO)
+    }
+
+    /// The same, when all rows at or before `horizon` are gone.
+    pub(super) fn counting_above(&self, horizon: Version) -> impl Iterator<Item = CounterCell> + '_ {
+        let base = self.base().max(horizon);
+        let since = self.elements().and_then(Elements::rewritten_at).map_or(horizon, |at| at.max(horizon));
+        self.counters().filter(move |cell| cell.base == base && cell.version > since)
+    }
+
     /// What was written without a context, as far as it has not been replaced.
     ///
-    /// Counter cells count only on the newest register row (or on its absence, or on its tombstone). A register
-    /// that counters stand on is an integer; should it not be one, its bytes win and the counters are void.
+    /// A register that counters stand on is an integer; should it not be one, its bytes win and the counters are void.
     pub(super) fn plain_view(&self, now: UnixMillis) -> Option<View<'_>> {
         if self.has_expired(now) {
             return None;
@@ -120,12 +138,9 @@ impl Record {
         if !self.has_counters() {
             return value.map(View::Bytes);
         }
-        let base = self.base();
-        let mut on_base = self.counters().filter(|cell| cell.base == base).peekable();
-        if on_base.peek().is_none() {
+        let Some(sum) = self.counting().map(|cell| cell.sum).reduce(i64::wrapping_add) else {
             return value.map(View::Bytes);
-        }
-        let sum = on_base.fold(0i64, |sum, cell| sum.wrapping_add(cell.sum));
+        };
         match value {
             None => Some(View::Integer(sum)),
             Some(bytes) => match parse_integer(bytes) {
@@ -144,11 +159,11 @@ impl Record {
 
     /// When the key expires, if it is live at `now` and has an expiry. Of several siblings, when the newest does.
     pub fn expiry(&self, now: UnixMillis) -> Option<UnixMillis> {
-        if self.has_sibling_cells() {
-            return self.siblings(now).first().and_then(|sibling| sibling.expiry);
-        }
         if self.kind(now).is_some() {
             return self.elements().and_then(Elements::expiry);
+        }
+        if self.has_sibling_cells() {
+            return self.siblings(now).first().and_then(|sibling| sibling.expiry);
         }
         if self.has_string() && !self.has_expired(now) { self.string_expiry() } else { None }
     }
