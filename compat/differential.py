@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Sends the same commands to Gyre and to real Redis and compares the replies byte for byte.
 
-First every case of differential.txt, then rounds of random commands. A difference is cut down to the
-fewest commands that show it, and printed as a line for differential.txt. What may differ stands in harness/allowed.py.
+First every case of differential.txt, then rounds of random commands, every third on the lives of one key.
+A difference is cut down to the fewest commands that show it, and printed as a line for differential.txt.
+What may differ stands in harness/allowed.py.
 """
 
 import argparse
@@ -12,11 +13,13 @@ import random
 import re
 import signal
 import sys
+import time
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from harness.allowed import differs_since, is_allowed, is_newer  # noqa: E402
+from harness.lives import EXPIRED_SECONDS, EXPIRING, lives  # noqa: E402
 from harness.random_commands import KEYS, command, draw_family  # noqa: E402
 from harness.resp import Wire  # noqa: E402
 from harness.servers import GyreCluster, RedisReference  # noqa: E402
@@ -51,7 +54,7 @@ def parse_arguments():
     parser.add_argument("--redis", default="redis-server", help="redis-server binary (default: %(default)s)")
     parser.add_argument("--nodes", type=int, default=1, help="nodes of the cluster (default: %(default)s)")
     parser.add_argument("--seed", default="1", help="what the commands are drawn from; `new` draws one (default: 1)")
-    parser.add_argument("--rounds", type=int, default=150, help="rounds of random commands (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=225, help="rounds of random commands (default: %(default)s)")
     parser.add_argument("--find", type=int, default=1, help="differences after which to stop (default: %(default)s)")
     options = parser.parse_args()
     options.seed = random.randrange(1 << 32) if options.seed == "new" else int(options.seed)
@@ -68,13 +71,23 @@ class Pair:
     def difference(self, commands, protocol):
         """Runs `commands` on empty databases; the first that is answered differently, with both replies, or `None`."""
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
-        replies = zip(commands, self.redis.ask(commands), self.gyre.ask(commands), strict=True)
+        replies = zip(commands, ask(self.redis, commands), ask(self.gyre, commands), strict=True)
         for index, (sent, expected, got) in enumerate(replies):
             if index == 0 or expected == got or is_allowed(sent, expected, got):
                 continue
             if not (self.is_newer and is_newer(sent, expected, got)):
                 return index - 3, expected, got
         return None
+
+
+def ask(server, commands):
+    """The replies to `commands`. These go in one pipeline, but for where a key is to expire first."""
+    replies = []
+    for end, words in enumerate(commands, 1):
+        if words[: len(EXPIRING)] == EXPIRING:
+            replies += server.ask(commands[len(replies) : end])
+            time.sleep(EXPIRED_SECONDS)
+    return replies + server.ask(commands[len(replies) :])
 
 
 def check_cases(pair):
@@ -120,8 +133,11 @@ def check_random(pair, options):
     while rounds < options.rounds and len(found) < options.find:
         rounds += 1
         protocol = rng.choice([b"2", b"3"])
-        forms = draw_family(rng)
-        commands = [command(rng, forms) for _ in range(COMMANDS_A_ROUND)]
+        if rounds % 3 == 0:
+            commands = lives(rng, COMMANDS_A_ROUND)
+        else:
+            forms = draw_family(rng)
+            commands = [command(rng, forms) for _ in range(COMMANDS_A_ROUND)]
         if pair.is_newer:
             commands = [words for words in commands if not differs_since(words)]
         for db in DATABASES:

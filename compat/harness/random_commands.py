@@ -248,6 +248,9 @@ def is_undefined(words):
     if name == b"XSETID":
         # Since 7.2 the last ID must not be before one that was deleted.
         return words[2:3] != [b"90-1"]
+    if name == b"XREADGROUP":
+        # It takes the greatest ID for `>`.
+        return IDS[-1] in words
     is_sorting_numbers = name == b"SORT" and b"STORE" in options and b"ALPHA" not in options
     return is_sorting_numbers or (name == b"BITFIELD" and b"-9223372036854775808" in words)
 
