@@ -92,7 +92,7 @@ pub enum Failure {
     /// The key has a large collection that is not at hand, and whoever reads it [did not want to wait](gyre_storage::Extent::Ready).
     #[error("ERR the collection is large and not in memory")]
     Large,
-    /// No replica was ready to lead a read-modify-write: a node has just started, or the ring is changing. Nothing was done.
+    /// No replica was ready to lead a read-modify-write: a node has just started or failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to lead this yet, try again")]
     NobodyLeads,
     /// The node has as many operations in flight as it allows. Nothing was sent.

@@ -167,6 +167,25 @@ fn each_element_wakes_one_of_those_who_wait_at_all_nodes() {
 }
 
 #[test]
+fn who_waits_to_move_an_element_waits_for_a_missing_node_too() {
+    let mut cluster = Cluster::start(3);
+    let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
+    waiter.run("CONSISTENCY ALL");
+    thread::scope(|scope| {
+        let moved = scope.spawn(move || waiter.run("BLMOVE from to LEFT RIGHT 60"));
+        eventually("it waits", || {
+            let info = other.run("INFO clients").text();
+            if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
+        });
+        assert!(cluster.nodes[1].terminate().success());
+        cluster.wait_noticed(&[1]);
+        assert_eq!(other.run("RPUSH from x"), Reply::Integer(1));
+        cluster.nodes[1].restart();
+        assert_eq!(moved.join().unwrap(), Reply::bulk("x"));
+    });
+}
+
+#[test]
 fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();

@@ -524,8 +524,7 @@ impl Operation for CommitOp {
             return Action::Wait;
         }
         // What is not decided by now never will be.
-        let refused = || Failure::Unavailable { needed: self.needed(), alive: 0 };
-        let action = if self.is_decided() { self.give_up() } else { Action::fail(refused()) };
+        let action = if self.is_decided() { self.give_up() } else { Action::fail(Failure::NobodyLeads) };
         self.conclude(cx, action)
     }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select_all;
-use gyre_cluster::outcome::Failure;
 use gyre_protocol::{Reply, Resp};
 use gyre_storage::Kind;
 use tokio::time::Instant;
@@ -157,15 +156,14 @@ pub async fn wait(
             connection.session.borrow_mut().end();
             return Ok(None);
         }
-        match attempt().await {
+        // A transaction tells its errors as a reply: it may have run on another node.
+        match attempt().await.unwrap_or_else(|error| Some(error.into())) {
+            None => {}
             // What has become another type meanwhile may be the right one again.
-            Ok(None) => {}
-            Err(CommandError::WRONG_TYPE) if !is_any(cx, keys, kind).await => {}
+            Some(Reply::Error(text)) if text.starts_with("WRONGTYPE") && !is_any(cx, keys, kind).await => {}
             // Nothing was done, and it goes on when the node is there again, or another one leads.
-            Err(CommandError::Cluster(Failure::Unavailable { .. } | Failure::NobodyLeads)) => {
-                tokio::time::sleep(PAUSE).await;
-            }
-            ended => return ended,
+            Some(Reply::Error(text)) if text.starts_with("UNAVAILABLE") => tokio::time::sleep(PAUSE).await,
+            ended => return Ok(ended),
         }
     }
 }
