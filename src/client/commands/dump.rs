@@ -24,7 +24,7 @@ pub async fn dump(cx: &Context, args: &Arguments) -> Answer {
     let record = cx.read(cx.db(), args.get(1)).await?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
     let string = View::text(view).map(|text| Value::String(text.into_owned()));
-    let value = string.or_else(|| dumped(&drafted(cx, &record)));
+    let value = string.or_else(|| dumped(&drafted(&record, cx.now())));
     Ok(value.map_or(Reply::Null, |value| Reply::Bulk(gyre_rdb::dump(&value))))
 }
 

@@ -50,7 +50,7 @@ pub async fn read(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Ans
 
 /// What the command `name`, which only reads, finds in `record`.
 pub fn read_in(record: &Record, now: UnixMillis, name: &[u8], words: &[&[u8]]) -> Result<Said, CommandError> {
-    run_on(&mut modify::draft(record, now, rand::random()), name, words)
+    run_on(&mut drafted(record, now), name, words)
 }
 
 /// What the command `name` answers that only reads.
@@ -66,13 +66,13 @@ async fn read_there(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> A
 
 /// What `key` has.
 pub async fn draft(cx: &Context, key: &[u8]) -> Result<Draft, CommandError> {
-    Ok(drafted(cx, &cx.read(cx.db(), key).await?))
+    Ok(drafted(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
-/// What `record` has.
-pub fn drafted(cx: &Context, record: &Record) -> Draft {
+/// What `record` has `now`.
+pub fn drafted(record: &Record, now: UnixMillis) -> Draft {
     // Nothing is written here, so nobody must be told from others: this is for commands that draw.
-    modify::draft(record, cx.now(), rand::random())
+    modify::draft(record, now, rand::random())
 }
 
 /// Has the leader of `key` run the command `name`.
