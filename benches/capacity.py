@@ -14,6 +14,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, paced, report  # noqa: E402
+from side.options import positive, program  # noqa: E402
 from side.systems import BINARY, Three, load  # noqa: E402
 
 KEYS = 100_000
@@ -25,15 +26,15 @@ RATES = (4_000, 12_000)
 def main():
     """Measures, and prints the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--binary", default=BINARY, help="gyre binary")
-    parser.add_argument("--rounds", type=int, default=3, help="runs of a second for each figure")
+    parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
+    parser.add_argument("--rounds", type=positive, default=3, help="runs of a second for each figure")
     options = parser.parse_args()
     found = {(*case, nodes): figures for nodes in NODES for case, figures in measured(nodes, options)}
     rows = []
     for (test, rate, nodes), figures in sorted(found.items()):
         each, own = statistics.linear_regression(*zip(*((asked(test, n), found[test, rate, n]["CPU µs"]) for n in NODES[:2])))
         row = {"test": test.upper(), "a second": rate, "nodes": nodes, "others asked": asked(test, nodes)}
-        rows.append(row | figures | {"model µs": own + each * asked(test, nodes)})
+        rows.append(row | figures | {"own µs": own, "each µs": each, "model µs": own + each * asked(test, nodes)})
     print(report.markdown(rows))
 
 

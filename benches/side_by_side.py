@@ -21,6 +21,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, report, ycsb  # noqa: E402
+from side.options import positive, positives, program, some_of  # noqa: E402
 from side.systems import BINARY, DEFAULT_SYSTEMS, ROOT, SPREAD, SYSTEMS, TESTS, Gyre, load  # noqa: E402
 
 VALUE_BYTES = 64
@@ -116,29 +117,22 @@ def about_machine():
 
 def arguments():
     """The command line."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--old", help="another gyre binary, measured beside it")
-    parser.add_argument("--rounds", type=int, default=9, help="rounds (default: %(default)s)")
-    parser.add_argument("--requests", type=int, default=50_000, help="requests a test; four times as many with a pipeline")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="key space, loaded before (default: %(default)s)")
-    parser.add_argument("--quick", action="store_true", help="2 rounds, 20,000 requests, 50,000 keys: does it run at all?")
     tests = [variant for test in TESTS for variant in ([test, test + ON_ONE] if test in SPREAD else [test])]
-    parser.add_argument("--only", default=",".join(tests), help=f"tests, of {','.join(tests)}")
-    parser.add_argument("--pipelines", default="1,16", help="requests a pipeline (default: %(default)s)")
-    parser.add_argument("--systems", default=",".join(DEFAULT_SYSTEMS), help=f"of {','.join(SYSTEMS)}")
+    systems = "; ".join(f"{name}: {kind.title}" for name, kind in SYSTEMS.items())
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
+    parser.add_argument("--old", type=program, help="another gyre binary, measured beside it")
+    parser.add_argument("--rounds", type=positive, default=9, help="rounds")
+    parser.add_argument("--requests", type=positive, default=50_000, help="requests a test; four times as many with a pipeline")
+    parser.add_argument("--keys", type=positive, default=1_000_000, help="key space, loaded before")
+    parser.add_argument("--quick", action="store_true", help="2 rounds, 20,000 requests, 50,000 keys: does it run at all?")
+    parser.add_argument("--only", type=some_of(tests), default=",".join(tests), help="tests; those with ` 1` use one key or element")
+    parser.add_argument("--pipelines", type=positives, default="1,16", help="requests a pipeline")
+    parser.add_argument("--systems", type=some_of(SYSTEMS), default=",".join(DEFAULT_SYSTEMS), help=systems)
     parser.add_argument("--out", default=os.path.join(ROOT, "bench-results"), help="where the files go")
     options = parser.parse_args()
     if options.quick:
         options.rounds, options.requests, options.keys = 2, 20_000, 50_000
-    options.only, options.systems = options.only.lower().split(","), options.systems.split(",")
-    options.pipelines = [int(number) for number in options.pipelines.split(",")]
-    unknown = [word for word in options.only if word not in tests]
-    unknown += [word for word in options.systems if word not in SYSTEMS]
-    if unknown:
-        parser.error(f"unknown: {' '.join(unknown)}")
-    if options.rounds < 1 or min(options.pipelines) < 1:
-        parser.error("rounds and pipelines begin at 1")
     return options
 
 

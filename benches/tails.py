@@ -15,6 +15,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, paced, report  # noqa: E402
+from side.options import positive, program, some_of  # noqa: E402
 from side.systems import BINARY, REFERENCES, SYSTEMS, Three, load  # noqa: E402
 
 from harness.resp import Resp  # noqa: E402
@@ -26,16 +27,16 @@ CHANGED_SECONDS = 300.0
 def main():
     """Measures, and prints the tables."""
     options = arguments()
-    for part in options.parts.split(","):
+    for part in options.parts:
         with contextlib.ExitStack() as stack:
-            print(report.markdown(list({"beside": beside, "disturbed": disturbed}[part](stack, options))), flush=True)
+            print(report.markdown(list(PARTS[part](stack, options))), flush=True)
 
 
 def beside(stack, options):
     """A row for each test and system; ratios are to the reference with the higher peak."""
-    running = {name: start(stack, SYSTEMS[name], options) for name in (*REFERENCES, *options.systems.split(","))}
+    running = {name: start(stack, SYSTEMS[name], options) for name in (*REFERENCES, *options.systems)}
     pids = [pid for system in running.values() for pid in system.pids]
-    for test in options.only.split(","):
+    for test in options.only:
         peaks = {name: peak(system, test, options) for name, system in running.items()}
         rate, runs = round(min(peaks.values()) / 2), {name: [] for name in running}
         for number in range(options.rounds):
@@ -43,7 +44,7 @@ def beside(stack, options):
                 measure.wait_idle(pids)
                 runs[name].append(paced.run([system.port], system.pids, test, rate, options.seconds, options.keys))
         reference = report.medians(runs[max(REFERENCES, key=peaks.get)])
-        for name in options.systems.split(","):
+        for name in options.systems:
             figures = report.medians(runs[name])
             cells = {figure: f"{value:.2f} ({value / reference[figure]:.2f} ×)" for figure, value in figures.items()}
             yield {"test": test.upper(), "system": name, "a second": rate} | cells
@@ -82,6 +83,9 @@ def disturbed(stack, options):
         yield row | {"× calm": usual["p99 ms"] / calm, "worst p99 ms": worst}
 
 
+PARTS = {"beside": beside, "disturbed": disturbed}
+
+
 def start(stack, kind, options):
     """A system with all keys, which ends with `stack`."""
     system = kind(options.binary)
@@ -104,12 +108,12 @@ def tables(cluster):
 def arguments():
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--binary", default=BINARY, help="gyre binary")
-    parser.add_argument("--parts", default="beside,disturbed", help="tables")
-    parser.add_argument("--only", default=",".join(paced.COMMANDS), help="tests beside the references")
-    parser.add_argument("--systems", default="one", help="what stands beside them")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="how many there are")
-    parser.add_argument("--rounds", type=int, default=9, help="runs of each figure")
+    parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
+    parser.add_argument("--parts", type=some_of(PARTS), default=",".join(PARTS), help="tables")
+    parser.add_argument("--only", type=some_of(paced.COMMANDS), default=",".join(paced.COMMANDS), help="tests beside the references")
+    parser.add_argument("--systems", type=some_of(SYSTEMS), default="one", help=f"measured beside the references: {', '.join(SYSTEMS)}")
+    parser.add_argument("--keys", type=positive, default=1_000_000, help="key space, loaded before")
+    parser.add_argument("--rounds", type=positive, default=9, help="runs of each figure")
     parser.add_argument("--seconds", type=float, default=1.0, help="of a run")
     return parser.parse_args()
 
