@@ -32,8 +32,6 @@ ON_ONE = " 1"
 def main():
     """Runs the comparison."""
     options = arguments()
-    if not os.access(options.binary, os.X_OK):
-        sys.exit(f"no gyre binary at {options.binary}: build it, or name one with --binary")
     cases = [(test, pipeline) for pipeline in options.pipelines for test in options.only]
     machine, running = about_machine(), {}
     try:
