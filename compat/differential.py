@@ -133,19 +133,7 @@ def check_random(pair, options):
     while rounds < options.rounds and len(found) < options.find:
         rounds += 1
         protocol = rng.choice([b"2", b"3"])
-        if rounds % 3 == 0:
-            commands = lives(rng, COMMANDS_A_ROUND)
-        else:
-            forms = draw_family(rng)
-            commands = [command(rng, forms) for _ in range(COMMANDS_A_ROUND)]
-        if pair.is_newer:
-            commands = [words for words in commands if not differs_since(words)]
-        for db in DATABASES:
-            commands += [[b"SELECT", db], *([*look, key] for key in KEYS for look in LOOKS)]
-            commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]
-            commands += [[b"XRANGE", key, b"-", b"+"] for key in KEYS]
-            commands += [[b"XINFO", name, key] for key in KEYS for name in (b"STREAM", b"GROUPS")]
-            commands += [[name, key, b"0", b"-1"] for key in KEYS for name in (b"LRANGE", b"ZRANGE")]
+        commands = lives(rng, COMMANDS_A_ROUND) if rounds % 3 == 0 else any_commands(rng, pair)
         difference = pair.difference(commands, protocol)
         if difference:
             kind = (commands[difference[0]][0].upper(), difference[1][:40])
@@ -155,6 +143,21 @@ def check_random(pair, options):
             found.setdefault(kind, text if again else f"{text}\n    but not when it was sent again")
     print(f"{rounds} rounds of random commands", flush=True)
     return list(found.values())
+
+
+def any_commands(rng, pair):
+    """A round of commands on all keys, and the looks at these."""
+    forms = draw_family(rng)
+    commands = [command(rng, forms) for _ in range(COMMANDS_A_ROUND)]
+    if pair.is_newer:
+        commands = [words for words in commands if not differs_since(words)]
+    for db in DATABASES:
+        commands += [[b"SELECT", db], *([*look, key] for key in KEYS for look in LOOKS)]
+        commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]
+        commands += [[b"XRANGE", key, b"-", b"+"] for key in KEYS]
+        commands += [[b"XINFO", name, key] for key in KEYS for name in (b"STREAM", b"GROUPS")]
+        commands += [[name, key, b"0", b"-1"] for key in KEYS for name in (b"LRANGE", b"ZRANGE")]
+    return commands
 
 
 def shrink(pair, commands, protocol):
