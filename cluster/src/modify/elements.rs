@@ -229,9 +229,14 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
+        // A set of few members is emptied often.
+        prop_oneof![steps_with(2), steps_with(5)]
+    }
+
+    fn steps_with(members: u8) -> impl Strategy<Value = Vec<Step>> {
         let step = prop_oneof![
-            5 => (0u8..2).prop_map(Step::Add),
-            5 => (0u8..2).prop_map(Step::Remove),
+            5 => (0..members).prop_map(Step::Add),
+            5 => (0..members).prop_map(Step::Remove),
             1 => (0u8..5).prop_map(Step::Push),
             3 => Just(Step::Increment),
             1 => (1u64..40).prop_map(Step::SetSibling),
@@ -353,7 +358,11 @@ mod tests {
                 let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
                 let changed = change(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
                 match expected(model.clone(), step, now) {
-                    None => prop_assert!(matches!(changed, Err(ModifyError::WrongType | ModifyError::NotAnInteger)), "{:?} of {:?}", step, model),
+                    None => {
+                        let is_text = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
+                        let refusal = if is_text { ModifyError::NotAnInteger } else { ModifyError::WrongType };
+                        prop_assert_eq!(changed, Err(refusal), "{:?} of {:?}", step, model);
+                    }
                     Some(new) => {
                         if let Some(row) = changed.unwrap().row {
                             record = record.merge(&Record::of_row(&row.row(KeyRef::new(0, b"k"), version)));
