@@ -78,7 +78,7 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     // The first worker has the control plane, the others serve clients.
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
-    let shared = Arc::new(Shared::new(node.mailboxes.len()));
+    let shared = Arc::new(Shared::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
     shared.users.recall(&node.store)?;
     banner::say(&node);
     let mut threads = Vec::new();

@@ -2,6 +2,7 @@
 //!
 //! Pure functions and small state machines: no socket, no clock, no runtime, no knowledge of nodes or disks.
 
+mod budget;
 pub mod double;
 mod error;
 mod http;
@@ -11,6 +12,7 @@ mod reply;
 mod request;
 mod writer;
 
+pub use budget::{BudgetExhausted, MemoryBudget, Reservation, UNCOUNTED_BYTES};
 pub use error::ProtocolError;
 pub use http::is_http_word;
 pub use parser::{Limits, Parsed, Parser, integer};

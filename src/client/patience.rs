@@ -76,7 +76,7 @@ mod tests {
             standing: if authenticated { Standing::Unrestricted } else { Standing::LoggedOut },
             ..settings()
         };
-        let shared = Arc::new(Shared::new(1));
+        let shared = Arc::new(Shared::new(1, usize::MAX));
         let entry = connect(&shared.clients, settings.clone(), 1);
         let config = Config { timeout_seconds, ..Config::default() };
         let now = MonoMicros::default().plus_millis(1_000 + seconds * 1_000);

@@ -1,9 +1,11 @@
 //! What the client connections of a node share, across its workers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gyre_cluster::channels::Channels;
 use gyre_cluster::tracking::Copies;
+use gyre_protocol::MemoryBudget;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
@@ -27,6 +29,8 @@ pub struct Shared {
     pub blocked: AtomicUsize,
     /// How many HTTP connections there are beside them.
     pub http: AtomicUsize,
+    /// Bounds the memory that scripts, transactions, large replies and HTTP uploads hold together.
+    pub request_memory: Arc<MemoryBudget>,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
     pub meter: Meter,
@@ -56,13 +60,14 @@ impl Drop for Blocked<'_> {
 }
 
 impl Shared {
-    /// For a node with so many workers.
-    pub fn new(workers: usize) -> Shared {
+    /// For a node with `workers` workers, whose requests in progress may hold `request_bytes_max` together.
+    pub fn new(workers: usize, request_bytes_max: usize) -> Shared {
         Shared {
             clients: ClientRegistry::default(),
             users: Users::default(),
             http: AtomicUsize::new(0),
             blocked: AtomicUsize::new(0),
+            request_memory: MemoryBudget::new(request_bytes_max),
             metrics: Metrics::new(workers),
             slowlog: SlowLog::default(),
             meter: Meter::default(),

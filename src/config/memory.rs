@@ -23,6 +23,10 @@ const MEMTABLE_MAX: usize = 64 << 20;
 const KEYS_PART: usize = 32;
 /// Eight bytes for each key of 128.
 const USAGE_PART: usize = 16;
+/// Requests in progress may hold this fraction of `memory`, in addition to it.
+const REQUESTS_PART: usize = 4;
+/// They may always hold a value of the default `proto-max-bulk-len`, and some more.
+const REQUESTS_BYTES_MIN: usize = 640 << 20;
 
 /// How much memory this process may use, in bytes: the machine's, or what the tightest control group around it allows (a
 /// container, a unit of systemd).
@@ -49,6 +53,11 @@ impl Config {
     /// What it may take to know which keys are read, if they are evicted by that. It comes on top.
     pub fn usage_size(&self) -> usize {
         (self.max_data.min(self.memory) / USAGE_PART).max(1 << 20)
+    }
+
+    /// The memory that scripts, transactions, large replies and HTTP uploads in progress may hold together, in bytes.
+    pub fn request_bytes_max(&self) -> usize {
+        (self.memory / REQUESTS_PART).max(REQUESTS_BYTES_MIN)
     }
 
     /// What caches and memtables may take together, in bytes: `memory`, unless one of its parts was given. With the row cache

@@ -29,7 +29,7 @@ impl Client {
         let config = Config { workers: 1, ..Config::default() };
         let node = Node::new(config, Store::in_memory(), vec![mailbox().0]).unwrap();
         let settings = settings();
-        let shared = Shared::new(1);
+        let shared = Shared::new(1, usize::MAX);
         let entry = connect(&shared.clients, settings.clone(), 5000);
         Client { node, shared, entry, settings }
     }

@@ -1,0 +1,131 @@
+//! A limit on the memory that all requests in progress hold together.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A [`Reservation`] holds this many bytes without drawing on its budget. Small requests therefore never fail because
+/// large ones have exhausted the budget, and never touch its shared counter.
+pub const UNCOUNTED_BYTES: usize = 64 << 10;
+
+/// A number of bytes that [reservations](Reservation) on any thread share.
+#[derive(Debug)]
+pub struct MemoryBudget {
+    bytes_max: usize,
+    used_bytes: AtomicUsize,
+}
+
+impl MemoryBudget {
+    /// A budget of `bytes_max`, none of it used.
+    pub fn new(bytes_max: usize) -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget { bytes_max, used_bytes: AtomicUsize::new(0) })
+    }
+
+    /// An empty reservation.
+    pub fn reservation(self: &Arc<Self>) -> Reservation {
+        Reservation { budget: Arc::clone(self), bytes: 0 }
+    }
+
+    /// The size of the budget, in bytes.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// The bytes that reservations currently draw on the budget.
+    pub fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// The memory that one request holds. Dropping the reservation returns it to the budget.
+#[derive(Debug)]
+pub struct Reservation {
+    budget: Arc<MemoryBudget>,
+    bytes: usize,
+}
+
+impl Reservation {
+    /// The size of the reservation, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Reserves `bytes` more. Call it before allocating them.
+    ///
+    /// # Errors
+    /// The budget has too little left. The reservation is unchanged.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
+        let total = self.bytes.checked_add(bytes).ok_or(BudgetExhausted)?;
+        let drawn = counted(total) - counted(self.bytes);
+        if drawn > 0 {
+            let MemoryBudget { bytes_max, used_bytes } = &*self.budget;
+            let add = |used: usize| used.checked_add(drawn).filter(|used| used <= bytes_max);
+            used_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+                .map_err(|_| BudgetExhausted)?;
+        }
+        self.bytes = total;
+        Ok(())
+    }
+
+    /// Returns `bytes` to the budget.
+    ///
+    /// # Panics
+    /// The reservation is smaller than `bytes`.
+    pub fn shrink(&mut self, bytes: usize) {
+        assert!(bytes <= self.bytes, "cannot release {bytes} bytes of a reservation of {}", self.bytes);
+        let returned = counted(self.bytes) - counted(self.bytes - bytes);
+        if returned > 0 {
+            self.budget.used_bytes.fetch_sub(returned, Ordering::Relaxed);
+        }
+        self.bytes -= bytes;
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink(self.bytes);
+    }
+}
+
+fn counted(bytes: usize) -> usize {
+    bytes.saturating_sub(UNCOUNTED_BYTES)
+}
+
+/// A [`MemoryBudget`] has too little left. The request may succeed once others have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BudgetExhausted;
+
+impl fmt::Display for BudgetExhausted {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("the memory budget for requests in progress is exhausted")
+    }
+}
+
+impl std::error::Error for BudgetExhausted {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reservations_share_the_budget_and_return_it_when_dropped() {
+        let budget = MemoryBudget::new(100);
+        let (mut first, mut second) = (budget.reservation(), budget.reservation());
+        assert_eq!(first.grow(UNCOUNTED_BYTES + 60), Ok(()));
+        assert_eq!(second.grow(UNCOUNTED_BYTES + 41), Err(BudgetExhausted));
+        assert_eq!((second.bytes(), budget.used_bytes()), (0, 60));
+        first.shrink(1);
+        assert_eq!(second.grow(UNCOUNTED_BYTES + 41), Ok(()));
+        assert_eq!(second.grow(usize::MAX), Err(BudgetExhausted));
+        drop((first, second));
+        assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn small_reservations_succeed_while_the_budget_is_exhausted() {
+        let mut small = MemoryBudget::new(0).reservation();
+        assert_eq!(small.grow(UNCOUNTED_BYTES), Ok(()));
+        assert_eq!(small.grow(1), Err(BudgetExhausted));
+    }
+}
