@@ -3,6 +3,7 @@
 use gyre_protocol::{Args, integer};
 
 use super::flags::{Words, key_flags};
+use crate::client::commands::words::is;
 
 /// One run of keys among the arguments, and what the command does to them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,10 +47,11 @@ impl KeySpec {
                 (count + 1, if end <= args.len() { end } else { 0 }, 1)
             }
             Place::Behind { word, from } => behind(args, word, from),
-            Place::Anywhere { word } => behind_option(args, word),
-            Place::FirstHalf { word, from } => {
-                let is_word = |index: &usize| args.arg(*index).eq_ignore_ascii_case(word.as_bytes());
-                let first = (from..args.len()).find(is_word).map_or(args.len(), |index| index + 1);
+            Place::Anywhere { word } => behind(args, word, 2),
+            Place::FirstHalf { word, .. } => {
+                // GROUP need not be the first option of XREADGROUP, although Redis starts its search behind it.
+                let found = options(args, 1).find(|index| is(args.arg(*index), word));
+                let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
             }
             Place::Data => (0, 0, 1),
@@ -59,29 +61,34 @@ impl KeySpec {
     }
 }
 
-/// The argument behind the last `word` that has one, as a range with its step.
-fn behind(args: Args<'_>, word: &str, from: usize) -> (usize, usize, usize) {
-    let mut words = (from..args.len().saturating_sub(1)).rev();
-    let found = words.find(|index| args.arg(*index).eq_ignore_ascii_case(word.as_bytes()));
-    found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
+/// The options that take operands, in the commands that have keys behind a keyword: SORT, GEORADIUS, XREAD and their
+/// variants. Where one of these commands lacks such an option, it rejects the request.
+const OPERAND_COUNTS: &[(&str, usize)] = &[
+    ("BLOCK", 1),
+    ("BY", 1),
+    ("COUNT", 1),
+    ("GET", 1),
+    ("GROUP", 2),
+    ("LIMIT", 2),
+    ("STORE", 1),
+    ("STOREDIST", 1),
+];
+
+/// The indexes of the option keywords from `from` on. Operands are skipped, because a client can give a consumer, a
+/// pattern or a key the name of a keyword.
+fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
+    let next = move |index: &usize| {
+        let operands = OPERAND_COUNTS.iter().find(|(option, _)| is(args.arg(*index), option));
+        Some(index + 1 + operands.map_or(0, |(_, count)| *count))
+    };
+    std::iter::successors(Some(from), next).take_while(move |index| *index < args.len())
 }
 
-/// The argument behind the last `word` that is an option of SORT: BY, GET and LIMIT have arguments that may be called anything.
-fn behind_option(args: Args<'_>, word: &str) -> (usize, usize, usize) {
-    let (mut at, mut found) = (2, (0, 0, 1));
-    while at + 1 < args.len() {
-        let is = |word: &str| args.arg(at).eq_ignore_ascii_case(word.as_bytes());
-        at += match () {
-            () if is(word) => {
-                found = (at + 1, at + 2, 1);
-                2
-            }
-            () if is("LIMIT") => 3,
-            () if is("BY") || is("GET") => 2,
-            () => 1,
-        };
-    }
-    found
+/// The operand of the last option `word`, as a range with its step.
+fn behind(args: Args<'_>, word: &str, from: usize) -> (usize, usize, usize) {
+    let found =
+        options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), word)).last();
+    found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
 }
 
 /// A row's way to say [`Place::Range`]; `flags` as words.
@@ -117,6 +124,7 @@ pub(super) const fn keys_of_data(flags: &'static str) -> KeySpec {
 #[cfg(test)]
 mod tests {
     use gyre_protocol::OwnedArgs;
+    use gyre_storage::{Record, UnixMillis};
 
     use super::{KeySpec, counted_keys, half_behind, key_anywhere_behind, key_behind, keys, keys_of_data};
 
@@ -172,6 +180,63 @@ mod tests {
         assert_eq!(indexes_of(store, "SORT k BY store STORE a store d"), [7]);
         assert_eq!(indexes_of(store, "SORT k STORE d BY STORE GET STORE LIMIT 0 STORE"), [3]);
         assert!(indexes_of(store, "SORT k GET STORE d").is_empty());
+    }
+
+    /// Every request that consists of `start` and up to `count_max` of `words`.
+    fn requests(start: &str, words: &[&str], count_max: usize) -> Vec<String> {
+        let (mut all, mut longest) = (Vec::new(), vec![start.to_owned()]);
+        for _ in 0..count_max {
+            let longer =
+                |request: &String| words.iter().map(|word| format!("{request} {word}")).collect::<Vec<_>>();
+            longest = longest.iter().flat_map(longer).collect();
+            all.extend_from_slice(&longest);
+        }
+        all
+    }
+
+    /// Compares the keys that the ACL checks with those that `accessed` finds by the parser of the command.
+    fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
+        let mut valid = 0;
+        for request in requests {
+            let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+            let Some(accessed) = accessed(&words) else { continue };
+            let args: OwnedArgs = words.iter().collect();
+            let keys = crate::client::jobs::keys_of(&args);
+            assert!(accessed.iter().all(|key| keys.contains(&&key[..])), "{request}");
+            valid += 1;
+        }
+        assert!(valid > 0);
+    }
+
+    #[test]
+    fn no_operand_that_is_named_like_a_keyword_hides_a_key() {
+        use gyre_collections::stream::Reading;
+        use gyre_collections::{Sorting, find_many};
+
+        let words = ["group", "streams", "noack", "count", "1"];
+        assert_all_keys_are_found(&requests("xreadgroup", &words, 7), |words| {
+            Some(
+                Reading::parse(&words[1..], true).ok()?.streams.iter().map(|(key, _)| key.to_vec()).collect(),
+            )
+        });
+        assert_all_keys_are_found(
+            &requests("sort k", &["store", "by", "get", "limit", "alpha", "1"], 5),
+            |words| Some(vec![Sorting::parse(&words[2..], true).ok()?.store?]),
+        );
+        for start in ["georadius k 1 1 1 m", "georadiusbymember k store 1 m"] {
+            assert_all_keys_are_found(
+                &requests(start, &["store", "storedist", "count", "asc", "1"], 5),
+                |words| {
+                    let command = find_many(words[0])?;
+                    (command.run)(
+                        &[crate::client::commands::elements::drafted(&Record::ABSENT, UnixMillis(1))],
+                        &words[1..],
+                    )
+                    .ok()?;
+                    Some(vec![words[1 + (command.keys)(&words[1..]).ok()?.destination?].to_vec()])
+                },
+            );
+        }
     }
 
     #[test]
