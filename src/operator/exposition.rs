@@ -176,8 +176,8 @@ fn clients(out: &mut Families, metrics: &Metrics, gauges: &Gauges) {
     out.counter("gyre_key_hits_total", "Keys that clients read and that were there.", totals.hits);
     out.counter("gyre_key_misses_total", "Keys that clients read and that were not there.", totals.misses);
     out.counter("gyre_client_sent_bytes_total", "Bytes sent to clients.", totals.bytes_out);
-    let errors = metrics.errors();
-    let by_code: Vec<_> = errors.iter().map(|(code, count)| ([("code", code.as_str())], *count)).collect();
+    let errors = metrics.public_errors();
+    let by_code: Vec<_> = errors.iter().map(|(code, count)| ([("code", *code)], *count)).collect();
     out.gauges(
         "gyre_error_replies",
         "Error replies by code since the last CONFIG RESETSTAT.",

@@ -24,6 +24,30 @@ use latency::LatencyMonitor;
 
 /// How many kinds of error INFO tells apart, as in Redis; further ones are not counted.
 const ERROR_KINDS_MAX: usize = 128;
+/// A longer error code, which only a script can produce, is truncated.
+const ERROR_CODE_CHARS_MAX: usize = 32;
+/// The error codes that the server itself produces. Scripts can reply with any other text.
+const SERVER_ERROR_CODES: &[&str] = &[
+    "BADCONTEXT",
+    "BUSYGROUP",
+    "BUSYKEY",
+    "ERR",
+    "EXECABORT",
+    "INVALIDOBJ",
+    "MISCONF",
+    "NOAUTH",
+    "NOGROUP",
+    "NOPERM",
+    "NOPROTO",
+    "NOSCRIPT",
+    "NOTBUSY",
+    "OOM",
+    "TIMEOUT",
+    "UNAVAILABLE",
+    "UNBLOCKED",
+    "WRONGPASS",
+    "WRONGTYPE",
+];
 /// How long a rate must have been measured before it is shown anew.
 const RATE_MILLIS_MIN: u64 = 1_000;
 
@@ -199,10 +223,15 @@ impl Metrics {
     /// Counts an error reply by its code, the first word of `text`.
     pub fn count_error(&self, text: &str) {
         let code = text.split_ascii_whitespace().next().unwrap_or("ERR");
+        let code = code
+            .char_indices()
+            .nth(ERROR_CODE_CHARS_MAX)
+            .and_then(|(end, _)| code.get(..end))
+            .unwrap_or(code);
         let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(code) {
             *count += 1;
-        } else if errors.len() < ERROR_KINDS_MAX {
+        } else if errors.len() < ERROR_KINDS_MAX || SERVER_ERROR_CODES.contains(&code) {
             errors.insert(code.to_string(), 1);
         }
     }
@@ -210,6 +239,16 @@ impl Metrics {
     /// Error replies by code since the last reset (INFO errorstats).
     pub fn errors(&self) -> Vec<(String, u64)> {
         self.errors.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
+    }
+
+    /// The same for `/metrics`, which needs no authentication: codes that scripts have made up are summed as `OTHER`.
+    pub fn public_errors(&self) -> BTreeMap<&'static str, u64> {
+        let mut counts = BTreeMap::new();
+        for (code, count) in &*self.errors.lock() {
+            let known = SERVER_ERROR_CODES.iter().find(|known| *known == code);
+            *counts.entry(*known.unwrap_or(&"OTHER")).or_default() += count;
+        }
+        counts
     }
 
     /// The commands that were called or refused since the last CONFIG RESETSTAT, by name.
@@ -383,6 +422,9 @@ mod tests {
         assert_eq!(metrics.errors(), [("ERR".to_string(), 2)]);
         (0..500).for_each(|kind| metrics.count_error(&format!("E{kind} x")));
         assert_eq!(metrics.errors().len(), ERROR_KINDS_MAX);
+        metrics.count_error("TIMEOUT is counted although scripts have filled the table");
+        let other = ERROR_KINDS_MAX as u64 - 1;
+        assert_eq!(metrics.public_errors(), [("ERR", 2), ("OTHER", other), ("TIMEOUT", 1)].into());
     }
 
     #[test]
