@@ -10,7 +10,8 @@
 //!
 //! When the primary refuses, or falls silent ([`super::peers`]), another replica may lead ([`super::lead`]). An increment that may
 //! have been done is never sent to another node: its client hears so. And it carries a deadline, so that a primary that wakes up, or a
-//! network that comes back, does not do it long after.
+//! network that comes back, does not do it long after. Nothing is sent again after the primary's link has broken, because the command
+//! may have crashed the primary.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -172,6 +173,19 @@ impl Coordinator {
 }
 
 impl Coordinator {
+    /// The link to `peer` has broken. If a read-modify-write that was forwarded there has crashed the peer, it would
+    /// crash the next replica too, so none of them is sent again.
+    pub(super) fn forbid_failover(&mut self, peer: NodeId) {
+        for op in self.operations.ids() {
+            if let Some(in_flight) = self.operations.get_mut(op)
+                && let AnyOperation::Forward(forward) = &mut in_flight.operation
+                && forward.primary == peer
+            {
+                forward.kept = None;
+            }
+        }
+    }
+
     /// `peer` ends its link to this worker in good order: what it has been asked and has not answered, it has not begun.
     pub fn peer_closes(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {

@@ -139,6 +139,7 @@ impl Coordinator {
             self.forget_to_tell(peer);
             self.heard(peer);
             self.env.update_live();
+            self.forbid_failover(peer);
             self.lose(shell, now, peer);
         }
     }

@@ -19,7 +19,7 @@ const APPEND: Modify<'static> = Modify::Append { value: b"!", bytes_max: 100 };
 
 impl Bench {
     /// Nothing moves any more between this node and `nodes`.
-    fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
+    pub(super) fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
         let now = self.now.mono;
         self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
     }
@@ -31,7 +31,7 @@ impl Bench {
     }
 
     /// Time passes while this worker runs.
-    fn pass(&mut self, time: Duration) {
+    pub(super) fn pass(&mut self, time: Duration) {
         let end = self.now.mono + time;
         while self.now.mono < end {
             self.wait(TICK_MS);

@@ -1,5 +1,7 @@
 //! Read-modify-writes whose first leader refuses, stops, or falls silent.
 
+use std::time::Duration;
+
 use gyre_storage::{Body, Hlc, KeyRef, Record, Row, Version};
 
 use super::modifies::SET_NX;
@@ -63,12 +65,23 @@ fn a_change_whose_leader_falls_silent_is_taken_over_once_and_an_increment_never(
     let increment = bench.modify(&ADD, (QUORUM, QUORUM));
     let at_one = bench.modify(&APPEND, (ONE, QUORUM));
     let change = bench.modify(&APPEND, (QUORUM, QUORUM));
-    bench.down(2);
+    bench.freeze([2]);
+    bench.pass(bench.core.env.config.stall_timeout + Duration::from_millis(50));
     assert_eq!((bench.outcome(increment), bench.outcome(at_one)), (timeout(2, 0), timeout(2, 0)));
     assert_eq!(is_taken_over(&bench, 3), Some(true));
     // Node 3 has done nothing. Node 2 may have.
     refuse(&mut bench, 3);
     assert_eq!(bench.outcome(change), timeout(2, 0));
+}
+
+#[test]
+fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica() {
+    let mut bench = bench();
+    let in_flight = bench.modify(&APPEND, (QUORUM, QUORUM));
+    bench.down(2);
+    assert_eq!((bench.outcome(in_flight), is_taken_over(&bench, 3)), (timeout(2, 0), None));
+    bench.modify(&APPEND, (QUORUM, QUORUM));
+    assert_eq!(is_taken_over(&bench, 3), Some(false), "later commands go to the next replica");
 }
 
 /// Node 1 takes over what node 3 was asked for by node 2, and reads `record`.
