@@ -22,7 +22,7 @@ SEEDS ?= 1000
 FUZZ_SECONDS ?= 3600
 # Through how many of three nodes each client goes.
 ENTRIES ?= 1
-# The last release.
+# The last release. `make upgrade` needs one with the same formats, so it applies again from 2.0.0 on.
 RELEASED ?= 1.0.0
 
 # RocksDB is compiled in a package graph of its own (see scripts/rocksdb/Cargo.toml); everything else links it.
@@ -51,7 +51,7 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test seeing upgrade package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test seeing package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
 	$(BLACKBOX) --test blackbox --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000

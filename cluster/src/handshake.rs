@@ -37,9 +37,9 @@ use crate::topology::CLUSTER_NAME_BYTES_MAX;
 use crate::wire::{Malformed, Reader, put_text};
 
 /// The oldest protocol version that this build speaks.
-pub const PROTOCOL_VERSION_MIN: u16 = 1;
+pub const PROTOCOL_VERSION_MIN: u16 = 2;
 /// The newest protocol version that this build speaks.
-pub const PROTOCOL_VERSION_MAX: u16 = 1;
+pub const PROTOCOL_VERSION_MAX: u16 = 2;
 /// The most bytes of one message of the handshake.
 pub const HANDSHAKE_BYTES_MAX: usize = 1_024;
 
@@ -108,7 +108,9 @@ pub fn partner(worker: u16, workers: u16) -> u16 {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
     /// The secrets differ, or only one side has one.
-    #[error("the peer does not know our cluster secret (or we not its)")]
+    #[error(
+        "the peer does not know our cluster secret: cluster-secret, or without it requirepass, must be the same on all nodes"
+    )]
     WrongSecret,
     /// The peer was configured for a cluster of another name.
     #[error("the peer belongs to the cluster named {theirs:?}, this node to {ours:?}")]
@@ -125,7 +127,7 @@ pub enum HandshakeError {
         theirs: u128,
     },
     /// No protocol version is spoken by both.
-    #[error("the peer speaks protocol versions {}–{}, this node {}–{}", theirs.0, theirs.1, ours.0, ours.1)]
+    #[error("the peer speaks protocol versions {}–{}, this node {}–{}; to move data between such versions, use `gyre export` and `gyre import`", theirs.0, theirs.1, ours.0, ours.1)]
     UnsupportedVersion {
         /// This node's oldest and newest version.
         ours: (u16, u16),

@@ -22,7 +22,9 @@ pub enum StorageError {
     #[error("rows may be lost here, and have not come back from other replicas yet")]
     Incomplete,
     /// The directory was written by another version of the on-disk format. Its data was not touched.
-    #[error("the data directory has on-disk format {found}, this program supports format {supported}")]
+    #[error(
+        "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
+    )]
     UnknownFormat {
         /// What the directory says.
         found: String,
