@@ -1,9 +1,13 @@
 //! The log: lines for people or JSON for machines, on standard error.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 use std::sync::OnceLock;
 
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, fmt, reload};
@@ -20,6 +24,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
             .with_writer(std::io::stderr)
             .with_ansi(std::io::stderr().is_terminal())
             .with_target(false)
+            .fmt_fields(SingleLineFields)
             .boxed(),
         LogFormat::Json => fmt::layer().with_writer(std::io::stderr).json().flatten_event(true).boxed(),
     };
@@ -39,6 +44,42 @@ pub fn set_level(level: LogLevel) {
     }
 }
 
+/// Makes a panic on any thread log its cause and abort the process.
+///
+/// A panic means that an invariant is broken. If only its task ended, the locks and queues that the task holds would
+/// block other requests while the node reports healthy. The other replicas take over from a node that has ended.
+pub fn abort_on_panic() {
+    std::panic::set_hook(Box::new(|panic| {
+        let backtrace = Backtrace::capture();
+        let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| backtrace.to_string());
+        tracing::error!(
+            thread = std::thread::current().name(),
+            location = panic.location().map(ToString::to_string),
+            cause = panic.payload_as_str(),
+            backtrace,
+            "a thread panicked, so the node aborts. This is a bug in Gyre: restart the node, and report this line"
+        );
+        std::process::abort();
+    }));
+}
+
+/// Formats the message and the fields of an event with control characters escaped, so that text from a client, a
+/// script or a peer cannot start a line of its own.
+struct SingleLineFields;
+
+impl<'writer> FormatFields<'writer> for SingleLineFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        text.chars().try_for_each(|character| match character {
+            // Unicode's line and paragraph separators.
+            '\u{2028}' | '\u{2029}' => write!(writer, "{}", character.escape_default()),
+            _ if character.is_control() => write!(writer, "{}", character.escape_default()),
+            _ => writer.write_char(character),
+        })
+    }
+}
+
 fn filter(level: LogLevel) -> LevelFilter {
     match level {
         LogLevel::Error => LevelFilter::ERROR,
@@ -46,5 +87,36 @@ fn filter(level: LogLevel) -> LevelFilter {
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Debug => LevelFilter::DEBUG,
         LogLevel::Trace => LevelFilter::TRACE,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Runs again in a child process, which is the one that panics.
+    #[test]
+    fn a_panic_in_one_thread_is_logged_in_one_line_and_aborts_the_process() {
+        const CHILD: &str = "GYRE_TEST_PANIC";
+        if std::env::var_os(CHILD).is_some() {
+            start(LogLevel::Error, LogFormat::Text);
+            abort_on_panic();
+            let _ = std::thread::spawn(|| panic!("broken\ninvariant")).join();
+            return;
+        }
+        let name = std::thread::current().name().unwrap().to_owned();
+        let dir = tempfile::tempdir().unwrap();
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.args(["--exact", &name]).env(CHILD, "1").current_dir(dir.path()).output().unwrap();
+        let log = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.signal(), Some(signal_hook::consts::SIGABRT), "{log}");
+        assert_eq!(log.lines().count(), 1, "{log}");
+        assert!(
+            log.contains("ERROR") && log.contains("src/logging.rs") && log.contains("invariant"),
+            "{log}"
+        );
     }
 }

@@ -43,6 +43,7 @@ enum Ended {
 /// Why it has not ended in order, for the operator.
 pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
+    logging::abort_on_panic();
     match run(config, has_new_cluster).map_err(|error| error.to_string())? {
         Ended::Stopped => Ok(()),
         Ended::Rejoining => Err(begin_anew()),
@@ -207,11 +208,8 @@ fn spawn(
 }
 
 fn join(threads: Vec<JoinHandle<io::Result<()>>>) {
-    for thread in threads {
-        match thread.join() {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::error!(%error, "a worker failed"),
-            Err(_) => tracing::error!("a worker panicked"),
-        }
+    // A thread that panics aborts the process.
+    for error in threads.into_iter().filter_map(|thread| thread.join().ok()?.err()) {
+        tracing::error!(%error, "a worker failed");
     }
 }
