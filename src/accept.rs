@@ -174,8 +174,9 @@ fn wait_until_well(node: &Node) {
     // Without anybody to compare with a node goes by its own clock before this is over.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
     let begun = Instant::now();
-    while matches!(health::of(node).word, Word::Starting | Word::Unavailable) {
-        let wait_max = if node.clock.is_settled() { QUORUM_WAIT_MAX } else { CLOCK_WAIT_MAX };
+    while matches!(health::of(node).word, Word::Forming | Word::Starting | Word::Unavailable) {
+        let wait_max =
+            if node.clock.is_settled() || !node.has_formed() { QUORUM_WAIT_MAX } else { CLOCK_WAIT_MAX };
         if begun.elapsed() >= wait_max {
             return;
         }

@@ -18,6 +18,8 @@ use crate::error::StartError;
 
 pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
+/// The node's copy of the ACL users: an encoded record.
+pub(crate) const META_USERS: &str = "users";
 /// For which cluster name the directory was given up by its cluster ([`leave_cluster`]).
 const META_NEW_CLUSTER: &str = "new-cluster";
 /// Hints that are looked at in one step.
@@ -108,7 +110,10 @@ pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     }
     let clock = store.clock_mark();
     store.mark_slots(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
-    store.meta_keep(&[(META_NEW_CLUSTER, name.as_bytes())])?;
+    // The users protect the data in the new cluster as well, even before their replicas there have received them.
+    let users = store.meta_get(META_USERS)?;
+    let users = users.as_deref().map(|users| (META_USERS, users));
+    store.meta_keep(&Vec::from_iter([(META_NEW_CLUSTER, name.as_bytes())].into_iter().chain(users)))?;
     tracing::warn!(name, "this data directory has left its cluster and begins one of its own, as a new node");
     Ok(())
 }

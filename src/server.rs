@@ -13,6 +13,7 @@ use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::accept::{self, Doors};
+use crate::client::acl;
 use crate::client::commands::gyre::backup;
 use crate::client::connections::Connections;
 use crate::client::shared::Shared;
@@ -80,7 +81,7 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
     let shared = Arc::new(Shared::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
-    shared.users.recall(&node.store)?;
+    acl::refresh::load_persisted(&node, &shared.users)?;
     banner::say(&node);
     let mut threads = Vec::new();
     for (index, tasks) in receivers.into_iter().enumerate() {

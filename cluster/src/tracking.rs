@@ -28,6 +28,20 @@ pub struct Outdated {
     pub reader: Reader,
     /// The name of the key; `None`: all that it keeps.
     pub key: Option<Vec<u8>>,
+    /// The database of the key, if the reader is notified because of a prefix (`BCAST`) and may never have read it.
+    pub broadcast_db: Option<u8>,
+}
+
+impl Outdated {
+    /// `reader` has read `key`, and must discard its value.
+    pub fn key(reader: Reader, key: Vec<u8>) -> Outdated {
+        Outdated { reader, key: Some(key), broadcast_db: None }
+    }
+
+    /// `reader` must discard all cached values.
+    pub fn all(reader: Reader) -> Outdated {
+        Outdated { reader, key: None, broadcast_db: None }
+    }
 }
 
 /// What is heard of changes.
@@ -138,7 +152,7 @@ impl Copies {
         }
         if !self.is_informed {
             // Nobody knows what these have read meanwhile.
-            outdated.extend(self.prefixes.keys().map(|&reader| Outdated { reader, key: None }));
+            outdated.extend(self.prefixes.keys().map(|&reader| Outdated::all(reader)));
         }
         while let Some(&(at, key_hash, reader)) = self.expiring.first()
             && at <= now
@@ -164,7 +178,7 @@ impl Copies {
         let mut outdated: Vec<Outdated> = old.into_iter().filter_map(|id| self.hold(id, None)).collect();
         for (&reader, prefixes) in &self.prefixes {
             if prefixes.iter().any(|prefix| key.key.starts_with(prefix)) {
-                outdated.push(Outdated { reader, key: Some(key.key.to_vec()) });
+                outdated.push(Outdated { reader, key: Some(key.key.to_vec()), broadcast_db: Some(key.db) });
             }
         }
         outdated
@@ -179,7 +193,7 @@ impl Copies {
             (copy.changed, copy.held) = (UNKNOWN, None);
             copy.reads > 0
         });
-        readers.into_iter().map(|reader| Outdated { reader, key: None }).collect()
+        readers.into_iter().map(Outdated::all).collect()
     }
 
     /// The reader has `held` of this key now. Answers what it had, if it had any.
@@ -195,7 +209,7 @@ impl Copies {
             self.expiring.remove(&expiry);
         }
         self.expiring.extend(expiry(held));
-        key.map(|key| Outdated { reader: id.1, key: Some(key) })
+        key.map(|key| Outdated::key(id.1, key))
     }
 }
 
@@ -230,7 +244,7 @@ mod tests {
     }
 
     fn outdated(reader: u128) -> Outdated {
-        Outdated { reader: Reader(reader), key: Some(b"k".to_vec()) }
+        Outdated::key(Reader(reader), b"k".to_vec())
     }
 
     #[test]
@@ -270,7 +284,7 @@ mod tests {
         assert!(!read(copies, 1, 5, inform));
         assert!(read(copies, 1, 5, |_| ()));
         let heard = Heard { changes: None, is_informed: false };
-        assert_eq!(copies.hear(&heard, NOW), [Outdated { reader: Reader(1), key: None }]);
+        assert_eq!(copies.hear(&heard, NOW), [Outdated::all(Reader(1))]);
         assert!(!read(copies, 1, 5, |_| ()));
     }
 
@@ -292,12 +306,12 @@ mod tests {
         copies.listen(Reader(1), vec![b"a".to_vec(), b"k".to_vec()]);
         copies.listen(Reader(2), vec![b"kk".to_vec()]);
         for _replica in 0..3 {
-            assert_eq!(copies.changed(KEY, version(5)), [outdated(1)]);
+            assert_eq!(copies.changed(KEY, version(5)), [Outdated { broadcast_db: Some(0), ..outdated(1) }]);
         }
         copies.listen(Reader(1), Vec::new());
         assert_eq!(copies.changed(KEY, version(6)), []);
         let in_doubt = Heard { changes: Some(vec![]), is_informed: false };
-        assert_eq!(copies.hear(&in_doubt, NOW), [Outdated { reader: Reader(2), key: None }]);
+        assert_eq!(copies.hear(&in_doubt, NOW), [Outdated::all(Reader(2))]);
     }
 
     #[test]

@@ -1,114 +1,124 @@
-//! Who a connection is, and whether a request of its may begin.
+//! Authentication state of a connection, and the checks that a request passes before it begins.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use gyre_cluster::channels::Kind;
+use gyre_cluster::tracking::Outdated;
 use gyre_protocol::{Args, Reply};
 
-use crate::client::acl::log::Refusal;
-use crate::client::acl::{User, Users};
+use crate::client::acl::{Origin, User, Users, authorize};
+use crate::client::commands::Arguments;
 use crate::client::commands::client::line;
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
-use crate::client::table::{Command, Run};
+use crate::client::table::{self, Command};
 use crate::config::Config;
 use crate::worker::Turn;
 use crate::worker::node::Node;
 
-/// The answer to whoever wants to touch data before there is a user to go by.
-pub const UNKNOWN_USERS: &str = "UNAVAILABLE this node is new and could not read yet who may do what";
-
-/// The answer to whoever wants to add something while the node [is overweight](Node::is_overweight).
+/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_overweight).
 pub const OVERWEIGHT: &str = "OOM command not allowed when used data > 'max-data'.";
 
-/// Whether `command` is refused as it may add something.
+/// Whether `command` is rejected because it may add data.
 #[inline]
 pub fn lacks_room(node: &Node, command: &Command) -> bool {
     node.is_overweight.load(Ordering::Relaxed) && command.flags.has("denyoom")
 }
 
-/// What of a request is looked at before it begins.
+/// Why a node that has never known the users serves no client. `/healthz` tells the same without authentication.
+pub fn why_users_are_unknown(node: &Node) -> String {
+    if node.has_formed() {
+        "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
+    } else {
+        format!("the cluster has not formed yet: {}", node.control.load().awaited)
+    }
+}
+
+/// Which checks the requests of a connection need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The client has not logged in: it may do only that.
+    /// The client has not authenticated, and may do nothing else.
     LoggedOut,
-    /// Whether its user may do this.
+    /// Each request is checked against the rules of the user.
     Restricted,
-    /// Nothing: he may do everything.
+    /// The rules of the user permit everything.
     Unrestricted,
 }
 
 impl SessionSettings {
-    /// The connection is one of `user`, who is among `users`, from now on.
-    pub fn log_in(&mut self, user: Arc<User>, users: &Users) {
-        let is_full = user.is_unrestricted() && users.are_known();
-        self.standing = if is_full { Standing::Unrestricted } else { Standing::Restricted };
+    /// Authenticates the connection as `user`.
+    pub fn log_in(&mut self, user: Arc<User>) {
+        self.standing = if user.is_unrestricted() { Standing::Unrestricted } else { Standing::Restricted };
         self.user = user;
     }
 
-    /// Nobody has said yet who is at the other end.
-    pub fn greet(&mut self, users: &Users, config: &Config) {
-        let user = users.default_user();
-        if config.requirepass.is_empty() && user.is_open() {
-            self.log_in(user, users);
-        } else {
-            (self.standing, self.user) = (Standing::LoggedOut, user);
+    /// Puts the connection in the state of a client that has sent no credentials.
+    pub fn log_in_anonymously(&mut self, users: &Users, config: &Config) {
+        match users.anonymous(config) {
+            Some(user) => self.log_in(user),
+            None => (self.standing, self.user) = (Standing::LoggedOut, User::default_user()),
         }
     }
 
-    /// The user whose permissions are to be looked at, if his are not all there are.
-    pub fn checked_user(&self) -> Option<Arc<User>> {
-        (self.standing != Standing::Unrestricted).then(|| Arc::clone(&self.user))
+    /// Whether the client may be sent the invalidation `outdated`. A broadcast names keys that the client has never
+    /// read, so it requires permission to read the key and to select its database.
+    pub fn may_receive(&self, outdated: &Outdated) -> bool {
+        let (Some(key), Some(db)) = (&outdated.key, outdated.broadcast_db) else { return true };
+        if self.standing == Standing::Unrestricted {
+            return true;
+        }
+        let may_select = || {
+            let request: Arguments = ["select", &db.to_string()].into_iter().collect();
+            table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
+        };
+        self.user.may_read_key(key) && (db == self.db || may_select())
     }
 }
 
 impl Session {
-    /// Why this request is refused, if its client may not send it.
+    /// The error for a request that the client may not send now.
     #[inline]
     pub(super) fn refusal(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
         if self.settings.standing != Standing::Unrestricted
-            && let Some(refusal) = self.look_at(command, args, turn)
+            && let Some(error) = self.access_error(command, args, turn)
         {
-            return Some(refusal);
+            return Some(error);
         }
         lacks_room(turn.node, command).then(|| Reply::error(OVERWEIGHT))
     }
 
     #[cold]
-    fn look_at(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
+    fn access_error(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
         let (users, settings) = (&self.connections.shared.users, &self.settings);
-        if command.flags.has("no_auth") {
-            return None;
-        }
         if settings.standing == Standing::LoggedOut {
-            return Some(Reply::error("NOAUTH Authentication required."));
+            if !users.are_known() && command.name != "quit" {
+                return Some(Reply::error(format!("UNAVAILABLE {}", why_users_are_unknown(turn.node))));
+            }
+            return (!command.flags.has("no_auth")).then(|| Reply::error("NOAUTH Authentication required."));
         }
-        if !users.are_known() {
-            let is_about_data = matches!(command.run, Run::Task(_)) && !command.flags.has("loading");
-            return (is_about_data && turn.core.has_ring()).then(|| Reply::error(UNKNOWN_USERS));
-        }
-        let denied = settings.user.check(command, args).err()?;
-        let context = if settings.multi.is_some() { "multi" } else { "toplevel" };
-        let client = line::of(&self.entry, settings, command.name, turn.now.mono);
-        let refusal = Refusal::new(context, &settings.user, (command, args, denied), client);
-        users.log.record(turn.config.acllog_max_len, refusal, turn.now.wall);
-        Some(Reply::Error(format!("NOPERM {}", settings.user.explain(command, denied)).into()))
+        let origin = if settings.multi.is_some() { Origin::Multi } else { Origin::TopLevel };
+        let client = || line::of(&self.entry, settings, command.name, turn.now.mono);
+        let denial =
+            authorize(turn.node, &users.log, &settings.user, (command, args), origin, client).err()?;
+        Some(denial.into_error().into())
     }
 
-    /// Goes by the present users. `false`: its own is gone, or may not listen any more to what it listens to.
+    /// Applies the current users. Returns `false` if the connection must close: its user was deleted, or may no longer
+    /// receive what the connection has subscribed to.
     pub(super) fn renew_user(&mut self, config: &Config, listens: impl Fn(Kind) -> Vec<Arc<[u8]>>) -> bool {
-        let users = Arc::clone(&self.connections.shared);
-        let users = &users.users;
-        let Some(user) = users.get(&self.settings.user.name) else { return false };
-        if self.settings.standing == Standing::LoggedOut {
-            self.settings.greet(users, config);
+        let (users, settings) = (&self.connections.shared.users, &mut self.settings);
+        if settings.standing == Standing::LoggedOut {
+            settings.log_in_anonymously(users, config);
+        } else if let Some(user) = users.get(&settings.user.name).filter(|user| user.id == settings.user.id) {
+            settings.log_in(user);
         } else {
-            self.settings.log_in(Arc::clone(&user), users);
+            settings.log_in(Arc::new(settings.user.without_rules()));
+            return false;
         }
-        self.entry.note_settings(&self.settings);
+        self.entry.note_settings(settings);
+        let user = &settings.user;
         let may_listen = |kind| listens(kind).iter().all(|name| user.may_listen(name, kind == Kind::Pattern));
-        !self.settings.is_subscriber()
-            || [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().all(may_listen)
+        !settings.is_subscriber() || [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().all(may_listen)
     }
 }

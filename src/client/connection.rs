@@ -68,6 +68,18 @@ impl Connection {
         self.resume.notify_one();
     }
 
+    /// Whether the client has closed its side of the connection, or this node has.
+    pub fn has_disconnected(&self) -> bool {
+        self.is_closed() || self.session.borrow().is_left()
+    }
+
+    /// Keeps reading from the socket for as long as the result is held, even while later requests cannot begin: only a
+    /// read reveals that the client has disconnected.
+    pub fn watch_for_disconnect(&self) -> Rc<()> {
+        self.wake_reader();
+        Rc::clone(&self.session.borrow().disconnect_watchers)
+    }
+
     /// Lets the read task look again whether it may read.
     pub fn wake_reader(&self) {
         self.resume.notify_one();

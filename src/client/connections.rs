@@ -18,7 +18,7 @@ use gyre_cluster::wire::Malformed;
 use gyre_protocol::Reply;
 use tokio::task::spawn_local;
 
-use crate::client::acl::users;
+use crate::client::acl::refresh;
 use crate::client::channels;
 use crate::client::commands::Arguments;
 use crate::client::connection::{Connection, serve};
@@ -159,7 +159,7 @@ impl Connections {
         let descriptor = stream.socket().as_raw_fd();
         let (config, node) = (worker.config(), worker.node());
         let mut settings = SessionSettings::new(self.shared.clients.next_id(), &config);
-        settings.greet(&self.shared.users, &config);
+        settings.log_in_anonymously(&self.shared.users, &config);
         let mailbox = node.mailboxes.get(worker.index).cloned().ok_or(std::io::ErrorKind::NotFound)?;
         let accepted = Accepted { address, local_address, descriptor, mailbox, now: worker.now().mono };
         let entry = self.shared.clients.insert(settings.clone(), accepted);
@@ -209,7 +209,7 @@ impl Clients for Connections {
         // The first that serves clients.
         if worker.index == 1 {
             spawn_local(notifications::tell_expired(Rc::clone(worker), Arc::clone(&self.shared)));
-            spawn_local(users::follow(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
         }
     }
 
@@ -241,8 +241,11 @@ impl Clients for Connections {
             if session.renew_user(&worker.config(), listens) {
                 continue;
             }
-            if session.pipeline.waiting() > 0 && !session.entry.is_blocked() {
-                // Whoever has deleted himself is told that.
+            if session.pipeline.waiting() > 0
+                && !session.entry.is_blocked()
+                && !session.settings.is_listener()
+            {
+                // A client that has deleted its own user still receives the reply.
                 session.end();
             } else {
                 self.shared.clients.remove(session.settings.id);
@@ -285,12 +288,15 @@ impl Clients for Connections {
             let Some(connection) = keys.first().and_then(|first| self.of(first.reader)) else { continue };
             let session = &mut *connection.session.borrow_mut();
             let by_itself = changed_by == Some(session.settings.id);
+            let keys: Vec<Outdated> =
+                keys.iter().filter(|key| session.settings.may_receive(key)).cloned().collect();
             match &session.settings.tracking {
+                _ if keys.is_empty() => {}
                 None => {}
                 Some(tracking) if tracking.no_loop && by_itself => {}
-                Some(Tracking { redirect: Some(to), .. }) => redirected.push((to.reader, keys.to_vec())),
+                Some(Tracking { redirect: Some(to), .. }) => redirected.push((to.reader, keys)),
                 Some(_) => {
-                    session.tell_outdated(keys);
+                    session.tell_outdated(&keys);
                     self.mark_dirty(&connection);
                 }
             }

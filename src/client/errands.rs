@@ -7,16 +7,17 @@ use futures_util::future::{Either, join_all};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_protocol::{Limits, Parsed, Parser, integer};
-use gyre_storage::{Hlc, KeyRef, Kind};
+use gyre_storage::{Hlc, KeyRef, Kind, Record};
 use tokio::sync::oneshot;
 
-use crate::client::acl::users;
+use crate::client::acl::refresh::{PeerCopy, refresh};
 use crate::client::commands::{Arguments, Context};
 use crate::client::connections::Connections;
 use crate::client::jobs::put_request;
-use crate::client::scripts;
+use crate::client::scripts::ScriptRequest;
 use crate::client::seeing;
 use crate::worker::Worker;
+use crate::worker::node::Node;
 use crate::worker::waits::{InLine, Wanted};
 
 /// So long a client is in line before it looks anew who leads the key: well below the time of a request.
@@ -29,10 +30,11 @@ const KEPT_FOR: Duration = Duration::from_millis(50);
 const WAIT: &[u8] = b"wait";
 /// Begins one to leave it.
 const CALL_OFF: &[u8] = b"call-off";
-/// The request to end all scripts. Whoever has ended one says so.
-const KILL: &[u8] = b"kill";
 /// The request to read the users.
 const RENEW_USERS: &[u8] = b"renew-users";
+/// Requests a node's copy of the users. The reply is [`HAS_COPY`] followed by the record, or empty.
+const COPY_USERS: &[u8] = b"copy-users";
+const HAS_COPY: &[u8] = b"+";
 
 /// A place in a line, on this node or on another one. It is left when this is dropped.
 pub type Place<'a> = Either<InLine<'a>, Guest<'a>>;
@@ -88,24 +90,32 @@ pub async fn tell(
     }
 }
 
-/// Ends the scripts that run on any node. Answers whether there was one.
-pub async fn kill_everywhere(cx: &Context) -> bool {
-    let is_here = scripts::kill(&cx.shared().scripts);
-    let answers = tell_others(cx, KILL).await;
-    is_here || answers.into_iter().flatten().any(|answer| !answer.is_empty())
-}
-
 /// Has all nodes that are up go by users that have changed.
 pub async fn renew_users_everywhere(cx: &Context) {
     // Whoever does not answer looks by itself within a second.
-    tokio::join!(users::renew(cx.worker(), cx.shared()), tell_others(cx, RENEW_USERS));
+    tokio::join!(refresh(cx.worker(), &cx.shared().users), ask_peers(cx.worker(), &[RENEW_USERS]));
 }
 
-/// Tells all other nodes that are up `word`, and waits for their answers.
-async fn tell_others(cx: &Context, word: &[u8]) -> Vec<Option<Vec<u8>>> {
-    let (here, ring) = (cx.node(), cx.node().ring());
-    let others = ring.members().iter().copied().filter(|id| *id != here.id && here.peers.is_up(*id));
-    join_all(others.map(async |node| tell(cx.worker(), node, &[word], []).await)).await
+/// Asks every other member for its copy of the users.
+pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
+    let decode = |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY)) {
+        Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::Known),
+        Some(None) => PeerCopy::Unknown,
+        None => PeerCopy::NoReply,
+    };
+    ask_peers(worker, &[COPY_USERS]).await.into_iter().map(decode).collect()
+}
+
+/// The other members of the cluster.
+pub fn peers(node: &Node) -> Vec<NodeId> {
+    let topology = node.topology.load();
+    let members = topology.iter().flat_map(|topology| topology.present());
+    members.map(|member| member.id).filter(|id| *id != node.id).collect()
+}
+
+/// Sends `request` to every other member, and returns their replies: `None` for one that is down or does not reply.
+pub async fn ask_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Option<Vec<u8>>> {
+    join_all(peers(worker.node()).into_iter().map(|node| tell(worker, node, request, []))).await
 }
 
 async fn wait_here<'a>(worker: &'a Worker, key: KeyRef<'_>, wanted: Wanted, since: Hlc) -> InLine<'a> {
@@ -136,8 +146,9 @@ async fn host(worker: Rc<Worker>, guest: u64, db: u8, key: Vec<u8>, wanted: Want
 pub(super) enum Errand {
     Wait { guest: u64, db: u8, key: Vec<u8>, wanted: Wanted, since: Hlc },
     CallOff { guest: u64 },
-    Kill,
+    Script(ScriptRequest),
     RenewUsers,
+    CopyUsers,
     See(Arguments),
 }
 
@@ -156,7 +167,8 @@ impl Errand {
                 Some(Errand::Wait { guest: number(2)?, db: byte(3)?, key, wanted, since })
             }
             CALL_OFF => Some(Errand::CallOff { guest: number(2)? }),
-            KILL => Some(Errand::Kill),
+            ScriptRequest::NAME => ScriptRequest::decode(args).map(Errand::Script),
+            COPY_USERS => Some(Errand::CopyUsers),
             RENEW_USERS => Some(Errand::RenewUsers),
             seeing::SEE => Some(Errand::See(args.to_owned())),
             _ => None,
@@ -171,9 +183,14 @@ impl Errand {
                 host(Rc::clone(worker), guest, db, key, wanted, since).await;
             }
             Errand::CallOff { guest } => waits.call_off(guest),
-            Errand::Kill if scripts::kill(&shared.scripts) => return b"killed".to_vec(),
-            Errand::Kill => {}
-            Errand::RenewUsers => _ = users::renew(worker, shared).await,
+            Errand::Script(request) => return request.serve(worker.node(), &shared.scripts),
+            Errand::RenewUsers => _ = refresh(worker, &shared.users).await,
+            Errand::CopyUsers => {
+                return shared
+                    .users
+                    .record()
+                    .map_or_else(Vec::new, |copy| [HAS_COPY, copy.encoded()].concat());
+            }
             Errand::See(words) => return Box::pin(seeing::answer(worker, connections, words.args())).await,
         }
         Vec::new()

@@ -116,7 +116,7 @@ fn judge(facts: Facts) -> Health {
     } else if !has_time {
         (Word::Starting, "this node compares its clock with the others' first".into())
     } else if lacks_users {
-        (Word::Starting, "this node asks the others first who may do what".into())
+        (Word::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
         (Word::Ok, format!("all slots have a quorum{missing}"))
     };

@@ -17,11 +17,14 @@ use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
-use crate::client::acl::{Denied, User};
+use crate::client::access::why_users_are_unknown;
+use crate::client::acl::refresh::refresh;
+use crate::client::acl::{Denied, Origin, UserId};
 use crate::client::commands::{Arguments, CommandError, Context};
 use crate::client::connections::Connections;
 use crate::client::errands::Errand;
 use crate::client::notifications;
+use crate::client::scripts;
 use crate::client::table::{self, Command, Run};
 use crate::client::transaction;
 use crate::worker::Worker;
@@ -39,6 +42,8 @@ const CLOCKS_DIFFER_MS: u64 = 2_000;
 /// Commands to be done as one.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Job {
+    /// Random. It identifies the job on whichever node it runs.
+    pub id: u64,
     pub db: u8,
     pub levels: Levels,
     /// The protocol of the reply.
@@ -47,8 +52,8 @@ pub struct Job {
     pub is_exec: bool,
     /// Whether others have held it up: it is done together with all of which that is so.
     pub is_contended: bool,
-    /// The name of the user whose permissions are to be looked at, if they are.
-    pub user: Option<Vec<u8>>,
+    /// The user that runs it; `None` if it needs no authorization.
+    pub user: Option<UserId>,
     /// Keys that must be what they were.
     pub watched: Vec<Watched>,
     pub commands: Vec<Arguments>,
@@ -119,9 +124,10 @@ impl Job {
     /// A single command of the client of `cx`.
     pub fn of(cx: &Context, resp: Resp, command: Arguments) -> Job {
         let (db, levels) = (cx.db(), cx.levels());
-        let (user, is_exec, is_contended) = (cx.user().map(|user| user.name.clone()), false, false);
+        let (user, is_exec, is_contended) = (cx.user(), false, false);
         let changed = cx.node().are_keys_tracked().then(Changed::default);
         Job {
+            id: rand::random(),
             db,
             levels,
             resp,
@@ -143,6 +149,11 @@ impl Job {
         })
     }
 
+    /// Whether one of its commands runs a script or a function.
+    pub fn runs_scripts(&self) -> bool {
+        self.commands.iter().any(|command| table::lookup(command.get(0)).is_some_and(Command::runs_script))
+    }
+
     /// Whether no command needs the connection of its client.
     fn may_leave(&self, cx: &Context) -> bool {
         !cx.is_kept()
@@ -157,7 +168,12 @@ impl Job {
         let leader = self
             .first_key()
             .and_then(|first| cx.worker().look(|core| core.leader_of(first, self.levels.quorums)));
-        let reply = self.run_at(cx, leader.unwrap_or(cx.node().id)).await;
+        let running = self.run_at(cx, leader.unwrap_or(cx.node().id));
+        let reply = tokio::select! {
+            biased;
+            reply = running => reply,
+            never = scripts::stop_when_abandoned(cx, self) => match never {},
+        };
         if let Some(changed) = self.changed.as_deref().map(RefCell::take) {
             let keys = changed.iter().map(|(db, key)| KeyRef::new(*db, key));
             cx.tell(|copies| keys.flat_map(|key| copies.changed(key, UNKNOWN)).collect()).await;
@@ -220,11 +236,12 @@ impl Job {
         }
         let mut replies = Vec::with_capacity(self.commands.len());
         for command in &self.commands {
-            let checked = if self.is_exec { cx.check("multi", command.args()) } else { Ok(()) };
-            replies.push(match (checked, table::resolve(command.args())) {
+            let origin = if self.is_exec { Origin::Multi } else { Origin::TopLevel };
+            replies.push(match (cx.authorize(origin, command.args()), table::resolve(command.args())) {
                 (Ok(()), Ok(row)) => call(cx, row, command).await,
                 (Ok(()), Err(refusal)) => refusal,
-                (Err((denied, _)), _) => no_longer_allowed(denied),
+                (Err(denial), _) if self.is_exec => no_longer_allowed(denial.denied),
+                (Err(denial), _) => denial.into_error().into(),
             });
         }
         if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }
@@ -239,9 +256,9 @@ impl Job {
             if self.resp == Resp::Three { b"3".to_vec() } else { b"2".to_vec() },
             u8::from(self.is_exec).to_string().into_bytes(),
             u8::from(self.is_contended).to_string().into_bytes(),
-            // A name may be empty.
-            self.user.as_ref().map_or_else(Vec::new, |name| [b"=", name.as_slice()].concat()),
+            self.user.map_or_else(Vec::new, |user| user.0.cast_signed().to_string().into_bytes()),
             u8::from(self.changed.is_some()).to_string().into_bytes(),
+            self.id.cast_signed().to_string().into_bytes(),
         ];
         for Watched { db, key, digest, newest, was_there } in &self.watched {
             let numbers = [u64::from(*db), *digest, u64::from(*was_there), newest.0];
@@ -269,9 +286,9 @@ impl Job {
         let levels = Levels { read: read.consistency, write: write.consistency, quorums: write.quorums };
         let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
         let mut watched = Vec::new();
-        let user = head.get(6).strip_prefix(b"=").map(<[u8]>::to_vec);
-        for at in (8..head.len()).step_by(5) {
-            let number = |index| integer(head.get(index)).map(i64::cast_unsigned);
+        let number = |index| integer(head.get(index)).map(i64::cast_unsigned);
+        let user = if head.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
+        for at in (9..head.len()).step_by(5) {
             watched.push(Watched {
                 db: byte(at + 1)?,
                 key: head.get(at).to_vec(),
@@ -282,7 +299,8 @@ impl Job {
         }
         let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
         let changed = (byte(7)? == 1).then(Changed::default);
-        Some(Job { db: byte(0)?, levels, resp, is_exec, is_contended, user, watched, commands, changed })
+        let (id, db) = (number(8)?, byte(0)?);
+        Some(Job { id, db, levels, resp, is_exec, is_contended, user, watched, commands, changed })
     }
 
     /// Its `reply` for whoever has asked. If that wants to know what has changed, a request comes first: an empty word, and each key behind
@@ -377,16 +395,11 @@ impl Connections {
                 out = errand.run(&worker, &self).await;
             }
             if let Some(job) = job {
-                // He may have been deleted meanwhile.
-                let user = job
-                    .user
-                    .as_ref()
-                    .map(|name| self.shared.users.get(name).unwrap_or_else(|| User::new(name).into()));
-                let cx = Context::alone(Rc::clone(&worker), self, job.db, job.levels).of_user(user);
+                let cx = Context::alone(Rc::clone(&worker), self, job.db, job.levels).of_user(job.user);
                 let job = Rc::new(job);
                 let reply = match asker {
                     Asker::Peer { link, request } => {
-                        with_signs(&worker, (link, request), transaction::run(&cx, &job)).await
+                        with_signs(&worker, (link, request), run_forwarded(&cx, &job)).await
                     }
                     Asker::Worker(_) => transaction::run(&cx, &job).await,
                 };
@@ -401,6 +414,15 @@ impl Connections {
             }
         });
     }
+}
+
+/// Runs a job from another node, which may know the job's user before this node does.
+async fn run_forwarded(cx: &Context, job: &Rc<Job>) -> Reply {
+    let users = &cx.shared().users;
+    if job.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
+        return Reply::error(format!("UNAVAILABLE {}", why_users_are_unknown(cx.node())));
+    }
+    transaction::run(cx, job).await
 }
 
 /// Waits for `job`, and says now and then that it goes on.
@@ -430,12 +452,13 @@ mod tests {
         let now = UnixMillis(1);
         let levels = Levels { read: Consistency::One, write: Consistency::All, quorums: Quorums::Strict };
         let mut job = Job {
+            id: u64::MAX,
             db: 255,
             levels,
             resp: Resp::Three,
             is_exec: true,
             is_contended: true,
-            user: Some(Vec::new()),
+            user: Some(UserId(u64::MAX)),
             changed: Some(Changed::default()),
             watched: vec![
                 Watched::new(3, b"a\r\n", &record, now),

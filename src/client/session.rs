@@ -81,6 +81,8 @@ pub struct Session {
     pub executing: Option<(Multi, Queue)>,
     /// Which replicas have its writes.
     pub acknowledgements: Acknowledgements,
+    /// Shared with each command that [waits for a disconnect](super::connection::Connection::watch_for_disconnect).
+    pub(super) disconnect_watchers: Rc<()>,
     /// The client sends nothing more. What it has sent is still answered.
     input_ended: bool,
     /// No further request is taken: QUIT, a protocol error, or the node stops.
@@ -136,6 +138,7 @@ impl Session {
             queue: Queue::default(),
             executing: None,
             acknowledgements: Acknowledgements::default(),
+            disconnect_watchers: Rc::default(),
             input_ended: false,
             ended: false,
         }
@@ -160,7 +163,9 @@ impl Session {
     /// everything before it reads; but only until `buffer_bytes_max` have come that cannot begin. Likewise while a command
     /// blocks: only who reads learns that the client is gone.
     pub fn takes_input(&self, buffer_bytes_max: usize) -> bool {
-        let is_patient = |stall| stall == Stall::Room || self.entry.is_blocked();
+        let is_patient = |stall| {
+            stall == Stall::Room || self.entry.is_blocked() || Rc::strong_count(&self.disconnect_watchers) > 1
+        };
         let has_room =
             self.stall.is_none_or(|stall| is_patient(stall) && self.buffer.len() < buffer_bytes_max);
         !self.ended && !self.input_ended && has_room

@@ -100,11 +100,7 @@ impl SessionSettings {
             id,
             db: 0,
             resp: Resp::Two,
-            standing: if config.requirepass.is_empty() {
-                Standing::Unrestricted
-            } else {
-                Standing::LoggedOut
-            },
+            standing: Standing::LoggedOut,
             user: User::default_user(),
             name: Vec::new(),
             library_name: Vec::new(),

@@ -95,7 +95,9 @@ pub fn parts_of(Reader(reader): Reader) -> (usize, u32, u64) {
 
 /// What a client is told that is to forget its copies of `keys`; of all, if one of these has no name.
 pub fn invalidation(keys: &[Outdated]) -> Reply {
-    let names: Option<Vec<Reply>> = keys.iter().map(|old| old.key.as_deref().map(Reply::bulk)).collect();
+    let mut names: Option<Vec<Reply>> = keys.iter().map(|old| old.key.as_deref().map(Reply::bulk)).collect();
+    // Invalidations do not name a database.
+    names.iter_mut().for_each(Vec::dedup);
     Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
 }
 

@@ -267,7 +267,7 @@ impl Member {
         transaction.changed.replace(self.job.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
         match &self.killed {
             Some(reply) => reply.clone(),
-            None => self.job.run_once(&self.cx.within(Rc::clone(transaction))).await,
+            None => self.job.run_once(&self.cx.within(Rc::clone(transaction), self.job.id)).await,
         }
     }
 

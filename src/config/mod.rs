@@ -180,6 +180,8 @@ pub struct Config {
     pub request_timeout_ms: u64,
     /// How long a peer whose link stands still is waited for.
     pub stall_timeout_ms: u64,
+    /// How long a script may run before it is stopped; 0 for no limit.
+    pub script_timeout_ms: u64,
     /// Ring tokens of this node.
     pub vnodes: usize,
     /// How long the set of fresh nodes must stay the same before they form a ring.
@@ -273,6 +275,7 @@ impl Default for Config {
             max_clock_drift_ms: 500,
             request_timeout_ms: 5_000,
             stall_timeout_ms: 800,
+            script_timeout_ms: 60_000,
             vnodes: 150,
             forming_settle_ms: 500,
             slowlog_log_slower_than_micros: 10_000,
@@ -309,6 +312,12 @@ impl Config {
     /// Whether a peer must prove to be a node: by the secret, or by a certificate that no client has.
     pub fn are_peers_proven(&self) -> bool {
         !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
+    }
+
+    /// The secret that both sides of a peer link must know. Without another proof it is `requirepass`, because a peer
+    /// can read and write everything.
+    pub fn peer_secret(&self) -> &Secret {
+        if self.are_peers_proven() { &self.cluster_secret } else { &self.requirepass }
     }
 
     /// Whether anything speaks TLS.

@@ -70,10 +70,10 @@ fn a_fresh_node_waits_for_seeds_that_it_cannot_reach() {
     let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
     let seeds = seeds(&nodes);
     nodes[0].start(&["--seeds", &seeds]);
-    let mut client = nodes[0].client_soon();
+    let mut client = nodes[0].client_before_ready();
     nodes[0].wait_for_log("the cluster has not formed yet");
     nodes[0].wait_for_log("no link to a peer yet");
-    assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
+    assert!(nodes[0].cluster_info().unwrap_err().starts_with("UNAVAILABLE "));
     let refused = client.run("SET k v");
     assert!(refused.error().starts_with("UNAVAILABLE "), "{refused:?}");
 

@@ -79,15 +79,14 @@ fn who_waits_for_a_seed_names_it_and_says_why() {
         let seed = format!("127.0.0.1:{seed}");
         let mut node = Node::new(dir.path(), &seed);
         node.start(&["--seeds", &seed]);
-        let mut client = node.client_soon();
+        let mut client = node.client_before_ready();
         eventually("a client reads it", || {
             let error = client.run("SET k v").error().to_string();
             let is_told = error.starts_with("UNAVAILABLE") && error.contains(&seed) && error.contains(why);
             if is_told { Ok(()) } else { Err(error) }
         });
-        let text = String::from_utf8(node.operate(&["status"]).stdout).unwrap();
-        assert!(text.contains("forming: ") && text.contains(&seed) && text.contains(why), "{text}");
-        assert_eq!(word(&mut client), "forming");
+        let text = String::from_utf8(node.operate(&["status"]).stderr).unwrap();
+        assert!(text.contains("has not formed yet") && text.contains(&seed) && text.contains(why), "{text}");
     }
 }
 

@@ -243,3 +243,56 @@ fn dashboard_and_alerts_name_only_metrics_that_there_are() {
         named.iter().find(|name| !exported.contains(name)).map_or(Ok(()), Err)
     });
 }
+
+#[test]
+fn parameters_need_the_permissions_of_their_redis_commands() {
+    let (nodes, http, _dir) = start(1, &[]);
+    let mut admin = nodes[0].client();
+    admin.run("ACL SETUSER a on >b ~k +get +set +del +scan +select|1");
+    let user = "Authorization: Basic YTpi";
+    let status = |method: &str, path: &str| send(http[0], method, path, &[user], b"").status;
+    for (method, path, allowed) in
+        [("PUT", "/kv/k", 204), ("GET", "/kv/k", 200), ("GET", "/kv", 200), ("DELETE", "/kv/k", 204)]
+    {
+        for (query, expected) in
+            [("", allowed), ("?db=1", allowed), ("?db=2", 403), ("?consistency=one", 403)]
+        {
+            assert_eq!(status(method, &format!("{path}{query}")), expected, "{method} {path}{query}");
+        }
+    }
+    let context = format!("Gyre-Context: {}", get(http[0], "/kv/k").header("gyre-context").unwrap());
+    assert_eq!(send(http[0], "PUT", "/kv/k", &[user, &context], b"").status, 403, "that is VC.SET");
+}
+
+#[test]
+fn an_upload_is_authorized_again_when_its_body_has_arrived() {
+    let (nodes, http, _dir) = start(1, &[]);
+    let mut admin = nodes[0].client();
+    admin.run("ACL SETUSER a on >b ~* &* +@all");
+    let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
+    let head = "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic YTpi\r\nExpect: 100-continue";
+    write!(stream, "{head}\r\nContent-Length: 1\r\nConnection: close\r\n\r\n").unwrap();
+    // The server sends this once it has authorized the request and reads the body.
+    stream.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
+    assert_eq!(admin.run("ACL DELUSER a"), Reply::Integer(1));
+    stream.write_all(b"v").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+    assert_eq!(admin.run("GET k"), Reply::Null);
+}
+
+#[test]
+fn a_failed_login_is_in_the_acl_log_and_no_client_text_is_in_the_metrics() {
+    let (nodes, http, _dir) = start(1, &[]);
+    let mut admin = nodes[0].client();
+    assert_eq!(send(http[0], "GET", "/kv/k", &["Authorization: Basic YTpi"], b"").status, 401);
+    let entry = admin.run("ACL LOG").array().remove(0);
+    assert_eq!(
+        (entry.field("reason"), entry.field("username")),
+        (Some(&Reply::bulk("auth")), Some(&Reply::bulk("a")))
+    );
+    assert!(admin.call(&[b"EVAL", b"return {err = 'HUNTER2 leaked'}", b"0"]).error().starts_with("HUNTER2"));
+    let metrics = get(http[0], "/metrics");
+    assert!(!metrics.text().contains("HUNTER2") && metrics.text().contains("code=\"OTHER\"} 1"));
+}

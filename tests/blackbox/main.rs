@@ -28,6 +28,7 @@ mod pipelines;
 mod pubsub;
 mod purge;
 mod repair;
+mod scripts;
 mod security;
 mod seeing;
 mod siblings;

@@ -80,9 +80,9 @@ fn assert_stays_out(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut stranger = Node::new(dir.path(), "stranger");
     stranger.start(&[&["--seeds", &seeds(&cluster.nodes)], flags].concat());
-    let mut client = stranger.client_soon();
+    let mut client = stranger.client_before_ready();
     stranger.wait_for_log(reason);
-    assert_eq!(stranger.cluster_info().unwrap().0, "fail");
+    assert!(stranger.cluster_info().unwrap_err().contains("has not formed"));
     let refused = client.run("GET k");
     assert!(refused.error().starts_with("UNAVAILABLE"), "{refused:?}");
     cluster.wait_formed();

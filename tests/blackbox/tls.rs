@@ -190,7 +190,7 @@ fn links_between_nodes_need_a_certificate_of_the_ca() {
         }
         flags.extend(certificates.iter().map(String::as_str));
         stranger.start(&flags);
-        let mut client = stranger.client_soon();
+        let mut client = stranger.client_before_ready();
         stranger.wait_for_log(reason);
         let refused = client.run("GET long");
         assert!(refused.error().starts_with("UNAVAILABLE"), "{name}: {refused:?}");

@@ -109,3 +109,66 @@ fn a_node_that_is_alone_knows_who_may_do_what() {
     });
     eventually_equals("all follow", &Reply::Null, || cluster.nodes[1].client().run("GET k"));
 }
+
+#[test]
+fn a_blocked_command_is_authorized_again_when_it_wakes() {
+    let cluster = Cluster::start(3);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >p ~* &* +@all");
+    admin.run("XGROUP CREATE s g $ MKSTREAM");
+    let commands = ["BLPOP q 0", "BLMOVE q other LEFT LEFT 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS s >"];
+    let mut blocked = logged_in(&cluster, "p");
+    for (index, (client, command)) in blocked.iter_mut().zip(commands).enumerate() {
+        client.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
+        let count = || cluster.client(index).info("clients", "blocked_clients");
+        eventually_equals("it blocks", &"1".to_string(), count);
+    }
+    assert_eq!(admin.run("ACL SETUSER app resetkeys ~other"), Reply::ok());
+    admin.run("RPUSH q job");
+    admin.run("XADD s * f v");
+    for client in &mut blocked {
+        assert_eq!(client.receive().unwrap().error(), DENIED);
+    }
+    assert_eq!(admin.run("LLEN q"), Reply::Integer(1));
+}
+
+#[test]
+fn a_running_script_and_a_monitor_lose_what_their_user_loses() {
+    let cluster = Cluster::start(1);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >p ~* &* +@all");
+    let (mut scripting, mut monitor) =
+        (logged_in(&cluster, "p").remove(0), logged_in(&cluster, "p").remove(0));
+    assert_eq!(monitor.run("MONITOR"), Reply::ok());
+    scripting.send_raw(b"EVAL \"while true do redis.call('GET', 'k') end\" 0\r\n").unwrap();
+    let is_idle =
+        |admin: &mut Client| admin.run("FUNCTION STATS").field("running_script") == Some(&Reply::Null);
+    eventually_equals("it runs", &false, || is_idle(&mut admin));
+    assert_eq!(admin.run("ACL SETUSER app resetkeys -monitor"), Reply::ok());
+    assert!(scripting.receive().unwrap().error().starts_with("ERR ACL failure in script"));
+    assert!(monitor.rest().is_ok(), "the connection is closed");
+}
+
+#[test]
+fn auth_in_a_transaction_applies_to_the_commands_after_it() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.run("ACL SETUSER app on >p ~app:* +@all");
+    let replies = client.pipeline(&["MULTI", "AUTH app p", "GET other", "EXEC"].map(String::from));
+    assert!(replies[3].clone().array()[1].error().starts_with("NOPERM"), "{replies:?}");
+}
+
+#[test]
+fn broadcast_tracking_names_only_keys_that_the_user_may_read() {
+    let cluster = Cluster::start(1);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >p ~app:* %W~inbox +get +client +select|1");
+    let mut app = logged_in(&cluster, "p").remove(0);
+    app.run("HELLO 3");
+    assert_eq!(app.run("CLIENT TRACKING ON BCAST"), Reply::ok());
+    for line in ["SET secret v", "SET inbox v", "SELECT 2", "SET app:2 v", "SELECT 1", "SET app:1 v"] {
+        assert_eq!(admin.run(line), Reply::ok());
+    }
+    let invalidation = Reply::Push(vec![Reply::bulk("invalidate"), Reply::Array(vec![Reply::bulk("app:1")])]);
+    assert_eq!(app.receive().unwrap(), invalidation);
+}

@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{Client, eventually, ports};
+use super::{Client, Reply, eventually, ports};
 
 const LOG_TAIL_LINES: usize = 25;
 
@@ -214,8 +214,18 @@ impl Node {
         Client::try_connect(self.address()).unwrap()
     }
 
-    /// A connection as soon as it accepts one.
+    /// A connection as soon as the node knows the ACL users, and therefore serves clients.
     pub(crate) fn client_soon(&mut self) -> Client {
+        let mut client = self.client_before_ready();
+        eventually("the node serves clients", || match client.run("PING") {
+            Reply::Error(error) if error.starts_with("UNAVAILABLE") => Err(error),
+            _ => Ok(()),
+        });
+        client
+    }
+
+    /// A connection as soon as the node accepts one.
+    pub(crate) fn client_before_ready(&mut self) -> Client {
         let address = self.address();
         eventually(&format!("{address} answers"), || {
             assert!(self.is_running(), "the server has ended:\n{}", self.log_tail());
@@ -240,7 +250,10 @@ impl Node {
     /// Fields of CLUSTER INFO: the state, and how many nodes it knows.
     pub(crate) fn cluster_info(&self) -> Result<(String, usize), String> {
         let ask = || Client::try_connect(self.address())?.try_run("CLUSTER INFO");
-        let text = ask().map_err(|error| error.to_string())?.text();
+        let text = match ask().map_err(|error| error.to_string())? {
+            Reply::Error(error) => return Err(error),
+            reply => reply.text(),
+        };
         let field = |name: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once(':'));
             pairs.find(|(field, _)| *field == name).map(|(_, value)| value.trim().to_string())

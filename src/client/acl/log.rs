@@ -7,21 +7,22 @@ use gyre_protocol::Args;
 use gyre_storage::UnixMillis;
 use parking_lot::Mutex;
 
-use super::{Denied, User};
+use super::{Denied, Origin, User};
 use crate::client::table::Command;
 
 /// Equal refusals count as one if they come within so many milliseconds.
 const GROUPED_MS: u64 = 60_000;
 /// And if no more than so many others came between them.
 const GROUPED_AMONG: usize = 10;
+/// Longer keys, channels and user names are truncated in an entry.
+const NAME_BYTES_MAX: usize = 1_024;
 
 /// What was refused, and to whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// `command`, `key`, `channel` or `auth`.
     pub reason: &'static str,
-    /// `toplevel`, `multi` or `lua`.
-    pub context: &'static str,
+    pub origin: Origin,
     /// The command, key or channel.
     pub object: Vec<u8>,
     pub user: Vec<u8>,
@@ -31,8 +32,8 @@ pub struct Refusal {
 
 impl Refusal {
     /// `user` was `denied` the request `args`, one of `command`.
-    pub fn new(
-        context: &'static str,
+    pub fn denied(
+        origin: Origin,
         user: &User,
         (command, args, denied): (&Command, Args<'_>, Denied),
         client: Vec<u8>,
@@ -42,8 +43,17 @@ impl Refusal {
             Denied::Key(index) => ("key", args.arg(index)),
             Denied::Channel(index) => ("channel", args.arg(index)),
         };
-        Refusal { reason, context, object: object.to_vec(), user: user.name.clone(), client }
+        Refusal { reason, origin, object: truncated(object), user: truncated(&user.name), client }
     }
+
+    /// `command` carried the wrong password for `user`, or the user is unknown or disabled.
+    pub fn failed_login(origin: Origin, command: &[u8], user: &[u8], client: Vec<u8>) -> Refusal {
+        Refusal { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
+    }
+}
+
+fn truncated(name: &[u8]) -> Vec<u8> {
+    name.get(..NAME_BYTES_MAX).unwrap_or(name).to_vec()
 }
 
 /// Equal refusals.
@@ -68,10 +78,10 @@ impl AclLog {
     pub fn record(&self, entries_max: usize, refusal: Refusal, now: UnixMillis) {
         let mut entries = self.entries.lock();
         let is_equal = |entry: &Entry| {
-            let Refusal { reason, context, object, user, .. } = &entry.refusal;
+            let Refusal { reason, origin, object, user, .. } = &entry.refusal;
             now.0.saturating_sub(entry.last.0) <= GROUPED_MS
-                && (reason, context, object, user)
-                    == (&refusal.reason, &refusal.context, &refusal.object, &refusal.user)
+                && (reason, origin, object, user)
+                    == (&refusal.reason, &refusal.origin, &refusal.object, &refusal.user)
         };
         let present = entries.iter().take(GROUPED_AMONG).position(is_equal);
         let entry = match present.and_then(|at| entries.remove(at)) {
@@ -103,7 +113,7 @@ mod tests {
     fn record(log: &AclLog, object: &str, now: u64) {
         let refusal = Refusal {
             reason: "key",
-            context: "toplevel",
+            origin: Origin::TopLevel,
             object: object.into(),
             user: b"u".to_vec(),
             client: now.to_string().into_bytes(),

@@ -3,15 +3,18 @@
 //! [`User`] and [`Selector`](selector::Selector) are rules and nothing else. [`Users`] has them from a key that no client can choose, so that all
 //! nodes go by the same.
 
+mod authorize;
 pub mod log;
+pub mod refresh;
 pub mod selector;
 #[cfg(test)]
 mod tests;
 pub mod user;
 pub mod users;
 
+pub use authorize::{Denial, Origin, authorize};
 pub use selector::Denied;
-pub use user::{DEFAULT, User};
+pub use user::{DEFAULT, User, UserId};
 pub use users::Users;
 
 /// Why a rule of `ACL SETUSER` is refused.

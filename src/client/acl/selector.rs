@@ -286,6 +286,11 @@ impl Selector {
         self.keys.iter().any(|one| permits(one) && glob::matches(&one.pattern, key))
     }
 
+    /// Whether its key patterns permit reading `key`.
+    pub fn reads_key(&self, key: &[u8]) -> bool {
+        self.has_all_keys || self.has_key(key, true, false)
+    }
+
     /// Whether it lets its user read every key.
     pub fn reads_all_keys(&self) -> bool {
         self.has_all_keys || self.keys.iter().any(|one| one.reads && one.pattern == b"*")

@@ -226,11 +226,14 @@ fn a_user_is_restored_from_what_is_stored() {
     // By a later version, or damaged.
     let other = User::decode(
         b"u",
-        b"on nopass ~* +@all -newcommand -@new +config|new foo -get\n~* -@all +new +get\n",
+        b"\0\0\0\0\0\0\0\0on nopass ~* +@all -newcommand -@new +config|new foo -get\n~* -@all +new +get\n",
     );
     assert_eq!(check(&other, "set k v"), Ok(()));
     assert_eq!(check(&other, "get k"), Ok(()));
-    assert_eq!(check(&User::decode(b"u", b"on nopass ~* +@all -new -get"), "get k"), Err(Denied::Command));
+    assert_eq!(
+        check(&User::decode(b"u", b"\0\0\0\0\0\0\0\0on nopass ~* +@all -new -get"), "get k"),
+        Err(Denied::Command)
+    );
     assert!(described(&other).contains("+@all -newcommand -@new +config|new -get"));
     assert_eq!(User::decode(b"u", b""), User::new(b"u"));
 }
@@ -240,4 +243,13 @@ fn what_redis_has_and_gyre_has_not_is_not_in_the_table() {
     for name in selector::ABSENT {
         assert!(table::by_full_name(name.as_bytes()).is_none(), "{name}");
     }
+}
+
+#[test]
+fn a_user_keeps_its_id_until_it_is_created_again() {
+    let first = User::create(b"u");
+    let reset = changed(&first, "on +@all reset").unwrap();
+    assert_eq!(User::decode(b"u", &reset.encode()).id, first.id);
+    assert_ne!(User::create(b"u").id, first.id);
+    assert_eq!(User::create(DEFAULT).id, User::default_user().id);
 }

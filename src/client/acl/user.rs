@@ -14,9 +14,22 @@ use crate::client::table::Command;
 /// The user of whoever has not said who he is.
 pub const DEFAULT: &[u8] = b"default";
 
+/// Identifies a user from its creation to its deletion. A user that is created again under the same name has another
+/// id, so connections and commands of the deleted user do not inherit its permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct UserId(pub u64);
+
+impl UserId {
+    /// The id of `default`, which is never deleted.
+    const DEFAULT: UserId = UserId(1);
+    /// The id of a user that has not been stored.
+    const NONE: UserId = UserId(0);
+}
+
 /// See the module's documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
+    pub id: UserId,
     pub name: Vec<u8>,
     /// Whether anybody can log in as him.
     pub is_on: bool,
@@ -33,9 +46,23 @@ pub struct User {
 }
 
 impl User {
-    /// A new user: off, without password and permissions.
+    /// The user that `ACL SETUSER` starts from if there is none of this name.
+    pub fn create(name: &[u8]) -> User {
+        match name {
+            DEFAULT => User::clone(&User::default_user()),
+            _ => User { id: UserId(rand::random_range(UserId::DEFAULT.0 + 1..=u64::MAX)), ..User::new(name) },
+        }
+    }
+
+    /// The same user, disabled and without passwords and permissions.
+    pub fn without_rules(&self) -> User {
+        User { id: self.id, ..User::new(&self.name) }
+    }
+
+    /// A user without an id, disabled and without passwords and permissions.
     pub fn new(name: &[u8]) -> User {
         User {
+            id: UserId::NONE,
             name: name.to_vec(),
             is_on: false,
             has_no_password: false,
@@ -50,7 +77,13 @@ impl User {
     pub fn default_user() -> Arc<User> {
         static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
             let root = Selector::everything();
-            Arc::new(User { is_on: true, has_no_password: true, root, ..User::new(DEFAULT) })
+            Arc::new(User {
+                id: UserId::DEFAULT,
+                is_on: true,
+                has_no_password: true,
+                root,
+                ..User::new(DEFAULT)
+            })
         });
         Arc::clone(&USER)
     }
@@ -75,7 +108,7 @@ impl User {
             _ if is(rule, "skip-sanitize-payload") => self.sanitizing = "skip-sanitize-payload",
             _ if is(rule, "sanitize-payload") => self.sanitizing = "sanitize-payload",
             _ if is(rule, "clearselectors") => self.selectors.clear(),
-            _ if is(rule, "reset") => *self = User::new(&self.name),
+            _ if is(rule, "reset") => *self = self.without_rules(),
             [b'>', password @ ..] => self.add_password(hash(password)),
             [b'#', digits @ ..] => self.add_password(checked(digits)?),
             [b'<', password @ ..] => self.remove_password(&hash(password))?,
@@ -168,6 +201,11 @@ impl User {
         self.all_selectors().any(|one| one.reads_all_keys() && one.check(command, args).is_ok())
     }
 
+    /// Whether a selector permits reading `key`.
+    pub fn may_read_key(&self, key: &[u8]) -> bool {
+        self.all_selectors().any(|selector| selector.reads_key(key))
+    }
+
     /// Whether he may listen to this channel, or to all of this pattern.
     pub fn may_listen(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.all_selectors().any(|selector| selector.has_channel(channel, is_pattern))
@@ -200,16 +238,17 @@ impl User {
         join([self.describe_root()].into_iter().chain(selectors))
     }
 
-    /// The same as it is stored: a line of his own rules, and one for each selector.
+    /// The stored form: the id in 8 bytes, big-endian, then a line of the user's own rules and one for each selector.
     pub fn encode(&self) -> Vec<u8> {
         let lines = [self.describe_root()].into_iter().chain(self.selectors.iter().map(Selector::describe));
-        lines.collect::<Vec<_>>().join(&b'\n')
+        [&self.id.0.to_be_bytes()[..], &lines.collect::<Vec<_>>().join(&b'\n')].concat()
     }
 
-    /// What [`User::encode`] has made of him, in whichever version. What makes no sense here permits nothing.
+    /// Reads the result of [`User::encode`]. A rule that this version does not know permits nothing.
     pub fn decode(name: &[u8], bytes: &[u8]) -> User {
-        let mut user = User::new(name);
-        let mut lines = bytes.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
+        let Some((id, rules)) = bytes.split_first_chunk() else { return User::new(name) };
+        let mut user = User { id: UserId(u64::from_be_bytes(*id)), ..User::new(name) };
+        let mut lines = rules.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
         let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "a rule has no effect: {}", error.text());
         for rule in lines.next().into_iter().flatten() {
             let applied =

@@ -4,11 +4,11 @@ use std::rc::Rc;
 
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_protocol::{Args, Reply, Resp, integer};
-use gyre_storage::{Kind, Record};
 
 use crate::client::acl::log::Entry;
+use crate::client::acl::refresh::refresh;
 use crate::client::acl::selector::{Selector, has_spaces};
-use crate::client::acl::users::{self, USERS, USERS_DB};
+use crate::client::acl::users::{USERS, USERS_DB, entries};
 use crate::client::acl::{DEFAULT, Denied, User};
 use crate::client::commands::words::{is, number, refusal, shown, too_many_options};
 use crate::client::commands::{Answer, Arguments, CommandError, Context, Immediate, elements};
@@ -24,9 +24,18 @@ const WRONG_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
 );
 
-/// Whatever its connection has chosen: a change that fewer replicas have may be forgotten.
-const LEVELS: Levels =
-    Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorums: Quorums::Strict };
+/// Whether the request `args` changes the users.
+pub fn changes_users(args: &Arguments) -> bool {
+    is(args.get(0), "acl") && (is(args.get(1), "setuser") || is(args.get(1), "deluser"))
+}
+
+/// The context for a transaction that changes the users. Its levels are at least STRICT QUORUM, whatever the
+/// connection has chosen: nodes read the users from a majority of their replicas.
+pub fn with_majority(cx: &Context) -> Context {
+    let Levels { read, write, .. } = cx.levels();
+    let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
+    cx.at(Levels { read, write, quorums: Quorums::Strict })
+}
 
 /// `ACL SETUSER name [rule …]`. When it answers all nodes that are up go by it.
 pub async fn setuser(cx: &Context, args: &Arguments) -> Answer {
@@ -37,19 +46,14 @@ pub async fn setuser(cx: &Context, args: &Arguments) -> Answer {
     if cx.transaction().is_none() {
         return Ok(as_transaction(cx, args).await);
     }
-    let stored = stored(&cx.read(USERS_DB, USERS).await?, name);
-    let mut user = stored.unwrap_or_else(|| match name {
-        DEFAULT => User::clone(&User::default_user()),
-        _ => User::new(name),
-    });
+    // The replicas may have lost rows that this node's copy still has.
+    let read = cx.read(USERS_DB, USERS).await?;
+    let all = cx.shared().users.record().unwrap_or_default().merge(&read);
+    let stored = entries(&all).find(|(stored, _)| *stored == name);
+    let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
     user.apply_all(args.from(3)).map_err(refusal)?;
     elements::run_at(cx, USERS_DB, USERS, b"hset", &[name, &user.encode()]).await?;
     Ok(Reply::Ok)
-}
-
-fn stored(record: &Record, name: &[u8]) -> Option<User> {
-    let mut all = record.elements()?.iter(Kind::Hash, 0);
-    all.find(|one| one.name() == name).map(|one| User::decode(name, one.value()))
 }
 
 /// `ACL DELUSER name …`: how many there were. Their connections are closed.
@@ -65,12 +69,13 @@ pub async fn deluser(cx: &Context, args: &Arguments) -> Answer {
 }
 
 async fn as_transaction(cx: &Context, args: &Arguments) -> Reply {
-    Rc::new(Job::of(cx, Resp::Two, args.clone())).submit(&cx.at(LEVELS)).await
+    let cx = &with_majority(cx);
+    Rc::new(Job::of(cx, Resp::Two, args.clone())).submit(cx).await
 }
 
 /// `ACL LOAD`: reads the users now, and not within a second.
 pub async fn load(cx: &Context) -> Answer {
-    if users::renew(cx.worker(), cx.shared()).await {
+    if refresh(cx.worker(), &cx.shared().users).await {
         return Ok(Reply::Ok);
     }
     Err(CommandError::text("UNAVAILABLE too few replicas of the users have answered"))
@@ -163,7 +168,7 @@ fn shown_entry(entry: Entry, now_ms: u64) -> Reply {
     Reply::map([
         ("count", number(count)),
         ("reason", Reply::text(refusal.reason)),
-        ("context", Reply::text(refusal.context)),
+        ("context", Reply::text(refusal.origin.name())),
         ("object", Reply::Bulk(refusal.object)),
         ("username", Reply::Bulk(refusal.user)),
         ("age-seconds", Reply::Double(age_seconds)),

@@ -13,6 +13,7 @@ use gyre_protocol::{Reply, Resp};
 use gyre_storage::Kind;
 use tokio::time::Instant;
 
+use crate::client::acl::{Denial, Origin};
 use crate::client::commands::elements::{mpop, write};
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
@@ -55,7 +56,7 @@ pub async fn pop(cx: &Context, args: &Arguments) -> Answer {
         }
         Ok(None)
     };
-    wait(cx, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
+    wait(cx, args, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
 }
 
 /// `BLMPOP timeout numkeys key … LEFT|RIGHT [COUNT count]`, `BZMPOP timeout numkeys key … MIN|MAX [COUNT count]`.
@@ -65,7 +66,7 @@ pub async fn pop_many(cx: &Context, args: &Arguments) -> Answer {
     let plain: Arguments = std::iter::once(name).chain(args.from(2)).collect();
     let keys: Vec<&[u8]> = jobs::keys_of(&plain);
     let attempt = async || Ok(Some(mpop(cx, &plain).await?).filter(|reply| *reply != Reply::NullArray));
-    wait(cx, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
+    wait(cx, args, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
 }
 
 /// `BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout`, `BRPOPLPUSH source destination timeout`.
@@ -77,11 +78,17 @@ pub async fn lmove(cx: &Context, args: &Arguments) -> Answer {
     let attempt = async || {
         let reply = match cx.transaction() {
             Some(_) => elements::lmove(cx, &plain).await?,
-            None => Rc::new(Job::of(cx, Resp::Two, plain.clone())).submit(cx).await,
+            None => {
+                // `wait` authorizes the client's own command, which is not LMOVE.
+                let cx = &cx.copy().of_user(None);
+                Rc::new(Job::of(cx, Resp::Two, plain.clone())).submit(cx).await
+            }
         };
         Ok(Some(reply).filter(|reply| *reply != Reply::Null))
     };
-    wait(cx, &[args.get(1)], Kind::List, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::Null))
+    wait(cx, args, &[args.get(1)], Kind::List, timeout, attempt)
+        .await
+        .map(|reply| reply.unwrap_or(Reply::Null))
 }
 
 /// A timeout in seconds; `None` is no limit.
@@ -100,9 +107,10 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// `timeout`.
 ///
 /// # Errors
-/// What the attempt is refused for, and [`UNBLOCKED`].
+/// The errors of `attempt`; [`UNBLOCKED`]; and `NOPERM` once the user may no longer run `request`, the blocking command.
 pub async fn wait(
     cx: &Context,
+    request: &Arguments,
     keys: &[&[u8]],
     kind: Kind,
     timeout: Option<Duration>,
@@ -117,6 +125,10 @@ pub async fn wait(
     let (_blocked, unblocked) = (cx.shared().block(), connection.session.borrow().entry.block());
     let mut unblocked = unblocked.fuse();
     connection.wake_reader();
+    let attempt = async || {
+        cx.authorize(Origin::TopLevel, request.args()).map_err(Denial::into_error)?;
+        attempt().await
+    };
     loop {
         let mut wanted = Vec::new();
         if kind == Kind::Stream {
@@ -151,7 +163,7 @@ pub async fn wait(
             }
         };
         let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
-        if is_stopping || connection.is_closed() || connection.session.borrow().is_left() {
+        if is_stopping || connection.has_disconnected() {
             // Nobody would get it, nor what it has asked for behind it.
             connection.session.borrow_mut().end();
             return Ok(None);

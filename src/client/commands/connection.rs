@@ -5,7 +5,7 @@ use gyre_protocol::{Args, Reply, Resp, integer};
 
 use crate::client::access::Standing;
 use crate::client::acl::log::Refusal;
-use crate::client::acl::{DEFAULT, Users};
+use crate::client::acl::{DEFAULT, Origin, Users};
 use crate::client::commands::REDIS_VERSION;
 use crate::client::commands::client::line;
 use crate::client::commands::options::parse_database;
@@ -60,7 +60,7 @@ pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -
 pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> Reply {
     settings.db = 0;
     settings.resp = Resp::Two;
-    settings.greet(users, config);
+    settings.log_in_anonymously(users, config);
     settings.name.clear();
     settings.levels = config.levels();
     settings.levels_before_readonly = None;
@@ -78,7 +78,7 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
 
 /// `AUTH [user] password`. Without a name the user is `default`.
 pub fn auth(settings: &mut SessionSettings, (users, config): (&Users, &Config), args: Args<'_>) -> Answer {
-    let is_open = config.requirepass.is_empty() && users.default_user().needs_no_password();
+    let is_open = users.find(DEFAULT, config).is_some_and(|user| user.needs_no_password());
     match args.len() {
         2 if is_open => return Err(NO_PASSWORD_CONFIGURED),
         2 | 3 => {}
@@ -112,7 +112,7 @@ fn authenticate(
     credentials: Option<(&[u8], &[u8])>,
 ) -> Result<(), CommandError> {
     let user = credentials.and_then(|(name, password)| users.log_in(name, password, config));
-    settings.log_in(user.ok_or(WRONG_PASSWORD)?, users);
+    settings.log_in(user.ok_or(WRONG_PASSWORD)?);
     Ok(())
 }
 
@@ -130,13 +130,9 @@ pub fn logged(cx: &Immediate<'_>, args: Args<'_>, answered: Answer) -> Answer {
     if answered == Err(WRONG_PASSWORD)
         && let Some((name, _)) = credentials(args)
     {
-        let refusal = Refusal {
-            reason: "auth",
-            context: if cx.settings.multi.is_some() { "multi" } else { "toplevel" },
-            object: args.arg(0).to_vec(),
-            user: name.to_vec(),
-            client: line::of(cx.client, cx.settings, "auth", cx.now.mono),
-        };
+        let origin = if cx.settings.multi.is_some() { Origin::Multi } else { Origin::TopLevel };
+        let client = line::of(cx.client, cx.settings, "auth", cx.now.mono);
+        let refusal = Refusal::failed_login(origin, args.arg(0), name, client);
         cx.shared.users.log.record(cx.node.config.load().acllog_max_len, refusal, cx.now.wall);
     }
     answered
@@ -213,7 +209,13 @@ mod tests {
 
     fn run(handler: Handler, settings: &mut SessionSettings, config: &Config, line: &str) -> Answer {
         let args: OwnedArgs = line.split_whitespace().collect();
-        handler(settings, (&Users::default(), config), args.args())
+        handler(settings, (&users(), config), args.args())
+    }
+
+    fn users() -> Users {
+        let users = Users::default();
+        users.install(gyre_storage::Record::ABSENT);
+        users
     }
 
     fn is_in(settings: &SessionSettings) -> bool {
@@ -276,7 +278,7 @@ mod tests {
             assert_eq!(error(run(hello, &mut settings, &config, line)), text);
         }
         let spaced: OwnedArgs = ["HELLO", "3", "SETNAME", "a b"].into_iter().collect();
-        assert_eq!(hello(&mut settings, (&Users::default(), &config), spaced.args()), Err(BAD_CLIENT_NAME));
+        assert_eq!(hello(&mut settings, (&users(), &config), spaced.args()), Err(BAD_CLIENT_NAME));
         assert_eq!((settings.resp, settings.name.as_slice()), (Resp::Two, &b""[..]));
     }
 
@@ -338,7 +340,7 @@ mod tests {
         settings.library_name = b"lib".to_vec();
         settings.levels.read = Consistency::All;
         settings.reply_mode = ReplyMode::Off;
-        assert_eq!(reset(&mut settings, &Users::default(), &config), Reply::simple("RESET"));
+        assert_eq!(reset(&mut settings, &users(), &config), Reply::simple("RESET"));
         assert_eq!((settings.db, settings.resp, settings.standing), (0, Resp::Two, Standing::LoggedOut));
         assert_eq!((settings.name.as_slice(), settings.library_name.as_slice()), (&b""[..], &b"lib"[..]));
         assert_eq!(settings.levels.read, config.read_consistency);

@@ -19,8 +19,7 @@ use gyre_storage::{
 };
 
 use crate::client::access::Standing;
-use crate::client::acl::log::Refusal;
-use crate::client::acl::{Denied, User};
+use crate::client::acl::{Denial, Origin, User, UserId, authorize};
 use crate::client::commands::client::line;
 use crate::client::commands::gather::gather;
 use crate::client::commands::words::number;
@@ -71,8 +70,10 @@ pub struct Context {
     transaction: Option<Rc<Transaction>>,
     /// Whether a script has called it.
     is_scripted: bool,
-    /// The user whose permissions are to be looked at.
-    user: Option<Arc<User>>,
+    /// The user that runs the command, or `None` for the node itself. Its rules are looked up at each check.
+    user: Cell<Option<UserId>>,
+    /// The id of the [`Job`](crate::client::jobs::Job) that the command is part of, or 0.
+    job: u64,
 }
 
 impl Context {
@@ -88,7 +89,7 @@ impl Context {
         let SessionSettings { id: client, db, levels, .. } = *settings;
         let is_redirected = settings.tracking.as_ref().is_some_and(|tracking| tracking.redirect.is_some());
         let alone = Context::alone(worker, connections, db, levels);
-        Context { place, client, is_kept, is_redirected, user: settings.checked_user(), ..alone }
+        Context { place, client, is_kept, is_redirected, ..alone }.of_user(Some(settings.user.id))
     }
 
     /// The surroundings of a request that has no connection for which there are settings.
@@ -105,13 +106,14 @@ impl Context {
             outdated: Rc::default(),
             transaction: None,
             is_scripted: false,
-            user: None,
+            user: Cell::new(None),
+            job: 0,
         }
     }
 
-    /// The same for a request of `user`, if his permissions are to be looked at.
-    pub fn of_user(self, user: Option<Arc<User>>) -> Context {
-        Context { user, ..self }
+    /// The same for a request of `user`; with `None`, for one that needs no authorization.
+    pub fn of_user(self, user: Option<UserId>) -> Context {
+        Context { user: Cell::new(user), ..self }
     }
 
     /// The same at other levels.
@@ -119,9 +121,14 @@ impl Context {
         Context { levels, ..self.copy() }
     }
 
-    /// The same for a command that is a part of `transaction`.
-    pub fn within(&self, transaction: Rc<Transaction>) -> Context {
-        Context { transaction: Some(transaction), ..self.copy() }
+    /// The same for a command that is a part of the job `job`, which runs in `transaction`.
+    pub fn within(&self, transaction: Rc<Transaction>, job: u64) -> Context {
+        Context { transaction: Some(transaction), job, ..self.copy() }
+    }
+
+    /// The id of the job that the command is part of, or 0.
+    pub fn job(&self) -> u64 {
+        self.job
     }
 
     /// The same for what a script calls: it changes nothing of the connection.
@@ -157,25 +164,28 @@ impl Context {
         }
     }
 
-    /// The user whose permissions are to be looked at. `None`: there is nothing that he may not do.
-    pub fn user(&self) -> Option<&Arc<User>> {
-        self.user.as_ref()
+    /// The user that runs the command; `None` if it needs no authorization.
+    pub fn user(&self) -> Option<UserId> {
+        self.user.get()
     }
 
-    /// Whether the user may send the request `args`, which is part of something larger. If not, that is logged, and the answer is why.
-    pub fn check(&self, context: &'static str, args: Args<'_>) -> Result<(), (Denied, String)> {
-        let Some(user) = &self.user else { return Ok(()) };
-        // What is no command is refused as such.
+    /// The current rules of that user; `None` if everything is permitted.
+    pub fn restrictions(&self) -> Option<Arc<User>> {
+        self.shared().users.restrictions(self.user()?)
+    }
+
+    /// Checks the request `args` against the current rules of the user, as [`authorize`] does.
+    pub fn authorize(&self, origin: Origin, args: Args<'_>) -> Result<(), Denial> {
+        let Some(user) = self.restrictions() else { return Ok(()) };
+        // The caller rejects an unknown command.
         let Ok(command) = table::resolve(args) else { return Ok(()) };
-        let Err(denied) = user.check(command, args) else { return Ok(()) };
-        let client = self.connection().map_or_else(Vec::new, |connection| {
-            let session = connection.session.borrow();
-            line::of(&session.entry, &session.settings, command.name, self.worker.now().mono)
-        });
-        let refusal = Refusal::new(context, user, (command, args, denied), client);
-        let entries_max = self.node().config.load().acllog_max_len;
-        self.shared().users.log.record(entries_max, refusal, self.worker.now().wall);
-        Err((denied, user.explain(command, denied)))
+        let client = || {
+            self.connection().map_or_else(Vec::new, |connection| {
+                let session = connection.session.borrow();
+                line::of(&session.entry, &session.settings, command.name, self.worker.now().mono)
+            })
+        };
+        authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client)
     }
 
     /// What the command is a part of.
@@ -291,7 +301,7 @@ impl Context {
         if let Some(reader) = copy {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
             if !self.shared().copies.lock().read(key.hash64(), reader, record, self.now()) {
-                self.outdated.borrow_mut().push(Outdated { reader, key: Some(key.key.to_vec()) });
+                self.outdated.borrow_mut().push(Outdated::key(reader, key.key.to_vec()));
             }
         }
         match outcome {
@@ -510,6 +520,8 @@ impl Context {
             let (settings, client) = (&mut session.settings, &*session.entry);
             let result = work(&mut Immediate { settings, node, shared, client, now });
             self.db.set(session.settings.db);
+            // AUTH within MULTI applies to the commands that follow it.
+            self.user.set(Some(session.settings.user.id));
             return Some(result);
         }
         let settings = SessionSettings::new(0, &node.config.load());

@@ -6,9 +6,9 @@ use gyre_protocol::Reply;
 use gyre_scripting::{Code, Function, Source, shebang};
 
 use crate::client::commands::scripting::{as_transaction, check_mode, keys_and_arguments};
-use crate::client::commands::words::{is, refusal, shown, too_many_options};
+use crate::client::commands::words::{is, number, refusal, shown, too_many_options};
 use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
-use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES, Library};
+use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES, Library, ScriptRequest};
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
 pub async fn fcall(cx: &Context, args: &Arguments) -> Answer {
@@ -130,13 +130,23 @@ fn shown_library(library: &Library, with_code: bool) -> Reply {
     Reply::map(fields.into_iter().chain(code))
 }
 
-/// `FUNCTION STATS`. What runs on other nodes does not show.
+/// `FUNCTION STATS`. `running_script` is the script or function that has run longest, on whichever node.
 pub async fn stats(cx: &Context) -> Answer {
+    let replies = ScriptRequest::Longest.broadcast(cx).await;
+    let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
+    // Keys and arguments are left out: they may belong to another user.
+    let running = longest.map_or(Reply::Null, |(elapsed_ms, name)| {
+        Reply::map([
+            ("name", Reply::bulk(name)),
+            ("command", Reply::Array(Vec::new())),
+            ("duration_ms", number(u64::from_be_bytes(*elapsed_ms))),
+        ])
+    });
     let libraries = scripts::libraries(cx).await?;
     let functions = libraries.all.iter().map(|library| library.functions.len()).sum();
     let lua = Reply::map([
         ("libraries_count", Reply::count(libraries.all.len())),
         ("functions_count", Reply::count(functions)),
     ]);
-    Ok(Reply::map([("running_script", Reply::Null), ("engines", Reply::map([("LUA", lua)]))]))
+    Ok(Reply::map([("running_script", running), ("engines", Reply::map([("LUA", lua)]))]))
 }

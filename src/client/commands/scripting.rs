@@ -4,27 +4,27 @@ use std::rc::Rc;
 
 use gyre_cluster::topology::Databases;
 use gyre_protocol::{Reply, Resp, integer};
-use gyre_scripting::{Code, Source, shebang};
+use gyre_scripting::{Code, shebang};
 
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
-use crate::client::errands;
 use crate::client::jobs::Job;
-use crate::client::scripts::{self, SCRIPTS_DB};
+use crate::client::scripts::{self, SCRIPTS_DB, ScriptRequest, sources};
+
+const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and both read-only.
 pub async fn eval(cx: &Context, args: &Arguments) -> Answer {
     let (is_sha, is_read_only) =
         (is_one_of(args, ["evalsha", "evalsha_ro"]), is_one_of(args, ["eval_ro", "evalsha_ro"]));
     let (keys, arguments) = keys_and_arguments(args)?;
-    let source = match cx.transaction() {
-        _ if is_sha => scripts::of_sha(cx, args.get(1)).await?,
-        Some(_) => Source::new(args.get(1)),
-        None => scripts::of_text(cx, args.get(1)).await?,
-    };
     if cx.transaction().is_none() {
         return Ok(as_transaction(cx, args).await);
     }
+    let source = match is_sha {
+        true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
+        false => sources::evaluated(cx, args.get(1)).await?,
+    };
     let promised =
         shebang::script(source.text()).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
     let writes_nothing = promised.flags.is_some_and(|flags| flags.contains(shebang::Flags::NO_WRITES));
@@ -58,21 +58,14 @@ pub fn keys_and_arguments(args: &Arguments) -> Result<(Words, Words), CommandErr
 
 /// `SCRIPT LOAD script`: its SHA-1. From then on every node knows it.
 pub async fn load(cx: &Context, args: &Arguments) -> Answer {
-    let source = Source::new(args.get(2));
-    scripts::check(cx, &source).await?;
-    scripts::keep(cx, &source).await?;
-    Ok(Reply::text(source.sha().to_string()))
+    Ok(Reply::text(sources::load(cx, args.get(2)).await?.sha().to_string()))
 }
 
 /// `SCRIPT EXISTS sha1 …`.
 pub async fn exists(cx: &Context, args: &Arguments) -> Answer {
     let mut found = Vec::new();
     for sha in args.from(2) {
-        found.push(match scripts::of_sha(cx, sha).await {
-            Ok(_) => Reply::Integer(1),
-            Err(CommandError::Text(_)) => Reply::Integer(0),
-            Err(error) => return Err(error),
-        });
+        found.push(Reply::Integer(sources::find(cx, sha).await?.is_some().into()));
     }
     Ok(Reply::Array(found))
 }
@@ -95,7 +88,7 @@ pub fn check_mode(args: &Arguments, refusal: &'static str) -> Result<(), Command
 
 /// `SCRIPT KILL`, `FUNCTION KILL`: ends all scripts that run, at whichever node. What they have written is gone with them.
 pub async fn kill(cx: &Context) -> Answer {
-    if errands::kill_everywhere(cx).await {
+    if !ScriptRequest::KillAll.broadcast(cx).await.is_empty() {
         return Ok(Reply::Ok);
     }
     Err(CommandError::text("NOTBUSY No scripts in execution right now."))

@@ -18,7 +18,7 @@ pub async fn sort(cx: &Context, args: &Arguments) -> Answer {
     let mut sorting = Sorting::parse(&words, is(args.get(0), "sort"))?;
     sorting.is_for_script = cx.is_scripted();
     if let Some(option) = reading_option(&words)
-        && let Some(user) = cx.user()
+        && let Some(user) = cx.restrictions()
         && !table::lookup(args.get(0)).is_some_and(|command| user.may_read_all(command, args.args()))
     {
         let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");

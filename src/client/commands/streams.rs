@@ -49,12 +49,13 @@ pub async fn xread(cx: &Context, args: &Arguments) -> Answer {
         Ok::<_, CommandError>(Start::parse(&draft(cx, key).await?, start)?)
     });
     let starts = starts.await?;
-    wait(cx, &reading, async || read_once(cx, &reading, &starts).await).await
+    wait(cx, args, &reading, async || read_once(cx, &reading, &starts).await).await
 }
 
 /// Tries until `attempt` gives something, if the command has `BLOCK`.
 async fn wait(
     cx: &Context,
+    args: &Arguments,
     reading: &Reading<'_>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> Answer {
@@ -67,7 +68,7 @@ async fn wait(
         Some(ms) => {
             let keys: Vec<&[u8]> = reading.streams.iter().map(|(key, _)| *key).collect();
             let timeout = Some(Duration::from_millis(ms)).filter(|timeout| !timeout.is_zero());
-            blocking::wait(cx, &keys, Kind::Stream, timeout, attempt).await?
+            blocking::wait(cx, args, &keys, Kind::Stream, timeout, attempt).await?
         }
     };
     Ok(read.unwrap_or(Reply::NullArray))
@@ -99,7 +100,7 @@ pub async fn xreadgroup(cx: &Context, args: &Arguments) -> Answer {
             check(stream, key, group, start)?;
         }
     }
-    wait(cx, &reading, async || deliver_once(cx, &reading).await).await
+    wait(cx, args, &reading, async || deliver_once(cx, &reading).await).await
 }
 
 /// What there is now for a consumer of a group; `None` if there is nothing.

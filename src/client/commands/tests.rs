@@ -30,6 +30,7 @@ impl Client {
         let node = Node::new(config, Store::in_memory(), vec![mailbox().0]).unwrap();
         let settings = settings();
         let shared = Shared::new(1, usize::MAX);
+        shared.users.install(gyre_storage::Record::ABSENT);
         let entry = connect(&shared.clients, settings.clone(), 5000);
         Client { node, shared, entry, settings }
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use gyre_protocol::Reply;
 
 use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Answer, Arguments, CommandError, Context, acl};
 use crate::client::jobs::{Job, Queue, Watched};
 use crate::client::settings::{Multi, SessionSettings};
 
@@ -70,6 +70,7 @@ pub async fn exec(cx: &Context) -> Answer {
             // `CLIENT TRACKING` and `CLIENT CACHING` hold for what is queued behind them.
             let cx =
                 if commands.iter().any(|command| is(command.get(0), "client")) { &cx.keeping() } else { cx };
+            let cx = if commands.iter().any(acl::changes_users) { &acl::with_majority(cx) } else { cx };
             let job = Job { is_exec: true, watched, commands, ..Job::of(cx, resp, Arguments::default()) };
             Ok(Rc::new(job).submit(cx).await)
         }

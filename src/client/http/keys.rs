@@ -14,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::problem::Problem;
 use super::question::{self, Condition, Question};
-use super::{Answer, Front, text};
+use super::{Answer, Caller, text};
 use crate::client::access::OVERWEIGHT;
 use crate::client::commands::scan::{RING_END, next_of};
 use crate::client::commands::siblings::{cluster, context_of};
@@ -26,23 +26,41 @@ const CONTEXT: HeaderName = HeaderName::from_static("gyre-context");
 const SCANS_MAX: usize = 10;
 const VALUE_TYPE: &str = "application/octet-stream";
 
-impl Front {
-    fn ask<B>(&self, request: &Request<B>, names: &[&str]) -> Result<(Context, Question), Problem> {
-        let node = self.worker.node();
+impl Caller<'_> {
+    /// Reads the parameters `names` of `request`, and authorizes it as `command`.
+    fn ask<B>(
+        &self,
+        request: &Request<B>,
+        names: &[&str],
+        command: &[&[u8]],
+    ) -> Result<(Context, Question), Problem> {
+        let (worker, connections) = (&self.front.worker, &self.front.connections);
+        let (node, config) = (worker.node(), worker.config());
         if !node.has_formed() {
             return Err(Problem::forming(&node.control.load().awaited));
         }
-        let config = self.worker.config();
         let asked = Question::read(request.uri().query(), names, config.levels(), config.databases)?;
-        let cx = Context::alone(self.worker.clone(), self.connections.clone(), asked.db, asked.levels);
+        self.authorize_with(&asked, command)?;
+        let cx = Context::alone(worker.clone(), connections.clone(), asked.db, asked.levels);
         Ok((cx, asked))
+    }
+
+    /// Authorizes `command`, and the commands that a Redis client would send first to get the parameters `asked`.
+    fn authorize_with(&self, asked: &Question, command: &[&[u8]]) -> Result<(), Problem> {
+        if asked.db != 0 {
+            self.authorize(&[b"select", asked.db.to_string().as_bytes()])?;
+        }
+        if asked.levels != self.front.worker.config().levels() {
+            self.authorize(&[b"consistency", asked.levels.write.name().as_bytes()])?;
+        }
+        self.authorize(command)
     }
 }
 
 /// `GET /kv`: a page of keys, percent-encoded as in a path, and where the next one begins.
-pub async fn list<B>(front: &Front, request: &Request<B>) -> Result<Answer, Problem> {
+pub async fn list<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<Answer, Problem> {
     let names = ["prefix", "cursor", "limit", "db", "consistency", "mode"];
-    let (cx, asked) = front.ask(request, &names)?;
+    let (cx, asked) = caller.ask(request, &names, &[b"scan", b"0"])?;
     let (mut keys, mut from) = (Vec::new(), Some(asked.cursor));
     for _ in 0..SCANS_MAX {
         let Some(start) = from.filter(|_| keys.len() < asked.keys_max) else { break };
@@ -58,18 +76,18 @@ pub async fn list<B>(front: &Front, request: &Request<B>) -> Result<Answer, Prob
 }
 
 /// What is asked of one key.
-pub async fn one(front: &Front, request: Request<Incoming>) -> Result<Answer, Problem> {
+pub async fn one(caller: &Caller<'_>, request: Request<Incoming>) -> Result<Answer, Problem> {
     let path = request.uri().path().strip_prefix("/kv/").unwrap_or_default().to_owned();
     let key = question::decoded(&path);
     match *request.method() {
-        Method::PUT => put(front, request, &key).await,
-        Method::DELETE => delete(front, &request, &key).await,
-        _ => get(front, &request, &key).await,
+        Method::PUT => put(caller, request, &key).await,
+        Method::DELETE => delete(caller, &request, &key).await,
+        _ => get(caller, &request, &key).await,
     }
 }
 
-async fn get<B>(front: &Front, request: &Request<B>, key: &[u8]) -> Result<Answer, Problem> {
-    let (cx, asked) = front.ask(request, &["consistency", "mode", "db"])?;
+async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result<Answer, Problem> {
+    let (cx, asked) = caller.ask(request, &["consistency", "mode", "db"], &[b"get", key])?;
     let record = cx.read(asked.db, key).await?;
     if record.kind(cx.now()).is_some() {
         return Err(Problem::new(
@@ -81,7 +99,7 @@ async fn get<B>(front: &Front, request: &Request<B>, key: &[u8]) -> Result<Answe
     let mut answer = match siblings[..] {
         [] => Problem::new(StatusCode::NOT_FOUND, "there is no such key").into_answer(),
         [ref only] => value(request, &record, only)?,
-        ref all => several(all)?,
+        ref all => caller.authorize(&[b"vc.get", key]).and_then(|()| several(all))?,
     };
     let context = CausalContext::of(&record).token(cluster(&cx), KeyRef::new(asked.db, key));
     answer.headers_mut().insert(CONTEXT, header(context)?);
@@ -128,8 +146,9 @@ fn bytes_of(value: View<'_>) -> Bytes {
     value.text().map_or_else(Bytes::new, |text| Bytes::from(text.into_owned()))
 }
 
-async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<Answer, Problem> {
-    let (cx, asked) = front.ask(&request, &["consistency", "mode", "db", "ttl", "px"])?;
+async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Result<Answer, Problem> {
+    let name: &[u8] = if request.headers().contains_key(CONTEXT) { b"vc.set" } else { b"set" };
+    let (cx, asked) = caller.ask(&request, &["consistency", "mode", "db", "ttl", "px"], &[name, key])?;
     refuse_forms(&request)?;
     if request.headers().contains_key(header::CONTENT_RANGE) {
         return Err(Problem::bad("a value is written as a whole: no Content-Range"));
@@ -137,6 +156,8 @@ async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<An
     let condition = question::condition(request.headers())?;
     let context = context(&cx, &request, condition, asked.db, key)?;
     let value = body(request, cx.string_bytes_max()).await?;
+    // The rules may have changed during the upload.
+    caller.authorize_with(&asked, &[name, key])?;
     if cx.node().is_overweight.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, OVERWEIGHT));
     }
@@ -161,8 +182,9 @@ async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<An
     }
 }
 
-async fn delete<B>(front: &Front, request: &Request<B>, key: &[u8]) -> Result<Answer, Problem> {
-    let (cx, asked) = front.ask(request, &["consistency", "mode", "db"])?;
+async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result<Answer, Problem> {
+    let name: &[u8] = if request.headers().contains_key(CONTEXT) { b"vc.del" } else { b"del" };
+    let (cx, asked) = caller.ask(request, &["consistency", "mode", "db"], &[name, key])?;
     let condition = question::condition(request.headers())?;
     let context = context(&cx, request, condition, asked.db, key)?;
     let modify = match (&context, condition) {

@@ -28,9 +28,9 @@ use tokio::sync::Mutex;
 use tokio_io_timeout::TimeoutStream;
 
 use self::problem::Problem;
-use crate::client::access::UNKNOWN_USERS;
+use crate::client::access::why_users_are_unknown;
 use crate::client::acl::log::Refusal;
-use crate::client::acl::{DEFAULT, User};
+use crate::client::acl::{DEFAULT, Origin, UserId, authorize};
 use crate::client::commands::Arguments;
 use crate::client::connections::Connections;
 use crate::client::health::{self, Health, Word};
@@ -132,19 +132,12 @@ impl Front {
         match path.strip_prefix("/kv") {
             Some("") => {
                 allow(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
-                self.admit(&request, "scan", b"0")?;
-                keys::list(self, &request).await
+                keys::list(&self.authenticate(&request)?, &request).await
             }
             Some(key) if key.starts_with('/') => {
                 const ALL: [Method; 4] = [Method::GET, Method::HEAD, Method::PUT, Method::DELETE];
                 allow(request.method(), &ALL, "GET, HEAD, PUT, DELETE")?;
-                let command = match *request.method() {
-                    Method::PUT => "set",
-                    Method::DELETE => "del",
-                    _ => "get",
-                };
-                self.admit(&request, command, &question::decoded(key.get(1..).unwrap_or_default()))?;
-                keys::one(self, request).await
+                keys::one(&self.authenticate(&request)?, request).await
             }
             _ => {
                 let known = ["/healthz", "/metrics", "/openapi.json", "/overview"];
@@ -159,7 +152,7 @@ impl Front {
                     "/healthz" => healthz(&health::of(self.worker.node())),
                     "/openapi.json" => text("application/json", OPENAPI),
                     "/overview" => {
-                        self.admit(&request, "gyre|overview", b"")?;
+                        self.authenticate(&request)?.authorize(&[b"gyre", b"overview"])?;
                         page::overview(self).await
                     }
                     _ => self.metrics().await,
@@ -181,8 +174,8 @@ impl Front {
         text(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
     }
 
-    /// Whether whoever asks may do what `command` does with its argument: as at the Redis port.
-    fn admit<B>(&self, request: &Request<B>, command: &str, argument: &[u8]) -> Result<(), Problem> {
+    /// Identifies the user of `request`, by the same rules as at the client port.
+    fn authenticate<B>(&self, request: &Request<B>) -> Result<Caller<'_>, Problem> {
         let config = self.worker.config();
         if protected_mode_denies(&config, self.from) {
             return Err(Problem::new(StatusCode::FORBIDDEN, crate::config::rules::PROTECTED_MODE_TEXT));
@@ -195,34 +188,60 @@ impl Front {
             ));
         }
         let users = &self.connections.shared.users;
-        let given = request.headers().get(header::AUTHORIZATION).and_then(question::credentials);
-        let (name, password) = given.unwrap_or_else(|| (DEFAULT.to_vec(), Vec::new()));
-        let user = users.log_in(&name, &password, &config).ok_or_else(Problem::unauthorized)?;
+        if !users.are_known() {
+            return Err(Problem::unavailable(why_users_are_unknown(self.worker.node())));
+        }
+        let user = match request.headers().get(header::AUTHORIZATION) {
+            None => users.anonymous(&config),
+            Some(header) => {
+                let (name, password) =
+                    question::credentials(header).unwrap_or((DEFAULT.to_vec(), Vec::new()));
+                let user = users.log_in(&name, &password, &config);
+                if user.is_none() {
+                    let refusal = Refusal::failed_login(Origin::TopLevel, b"AUTH", &name, self.client_info());
+                    users.log.record(config.acllog_max_len, refusal, self.worker.now().wall);
+                }
+                user
+            }
+        };
+        let user = user.ok_or_else(Problem::unauthorized)?;
         // A page from elsewhere may have had its own name point here, and then reads what browsers take for its own.
         let host =
             request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let is_anybody = users.find(&name, &config).is_none_or(|user| user.needs_no_password());
+        let is_anybody = users.find(&user.name, &config).is_none_or(|user| user.needs_no_password());
         if config.protected_mode && is_anybody && !question::is_address(host) {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,
                 "without a password this node is asked by address or as localhost (see protected-mode)",
             ));
         }
-        self.check(&user, command, argument)
+        Ok(Caller { front: self, user: user.id })
     }
 
-    fn check(&self, user: &User, command: &str, argument: &[u8]) -> Result<(), Problem> {
-        let users = &self.connections.shared.users;
-        if !users.are_known() && self.worker.node().has_formed() {
-            return Err(Problem::unavailable(UNKNOWN_USERS));
-        }
-        let words: Arguments = [command.as_bytes(), argument].into_iter().collect();
-        let Some(command) = table::by_full_name(command.as_bytes()) else { return Ok(()) };
-        let Err(denied) = user.check(command, words.args()) else { return Ok(()) };
-        let client = format!("addr={}", self.from).into_bytes();
-        let refusal = Refusal::new("toplevel", user, (command, words.args(), denied), client);
-        users.log.record(self.worker.config().acllog_max_len, refusal, self.worker.now().wall);
-        Err(Problem::new(StatusCode::FORBIDDEN, user.explain(command, denied)))
+    /// The client, for an `ACL LOG` entry.
+    fn client_info(&self) -> Vec<u8> {
+        format!("addr={} lib-name=http", self.from).into_bytes()
+    }
+}
+
+/// The authenticated sender of a request.
+struct Caller<'a> {
+    front: &'a Front,
+    user: UserId,
+}
+
+impl Caller<'_> {
+    /// Checks that the user may currently send `request`, the Redis command that has the same effect.
+    fn authorize(&self, request: &[&[u8]]) -> Result<(), Problem> {
+        let (node, users) = (self.front.worker.node(), &self.front.connections.shared.users);
+        let Some(user) = users.restrictions(self.user) else { return Ok(()) };
+        let request: Arguments = request.iter().collect();
+        let command =
+            table::named(request.args()).expect("an HTTP request corresponds to a command of the table");
+        authorize(node, &users.log, &user, (command, request.args()), Origin::TopLevel, || {
+            self.front.client_info()
+        })
+        .map_err(|denial| Problem::new(StatusCode::FORBIDDEN, denial.message))
     }
 }
 

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use gyre_cluster::topology::Member;
 use gyre_protocol::{Args, Reply, Resp, Writer};
 
-use crate::client::commands::words::refusal;
+use crate::client::acl::{Denial, Origin};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
 use crate::client::connections::Connections;
 use crate::client::{errands, jobs, table};
@@ -41,7 +41,7 @@ pub async fn all(cx: &Context, args: &Arguments) -> Answer {
     {
         return Err(CommandError::text("ERR GYRE ALL takes SLOWLOG, LATENCY, CLIENT LIST and ACL LOG"));
     }
-    cx.check("toplevel", inner).map_err(|(_, reason)| refusal(format!("NOPERM {reason}")))?;
+    cx.authorize(Origin::TopLevel, inner).map_err(Denial::into_error)?;
     let resp = if cx.at_once(|cx| cx.settings.resp) == Some(Resp::Three) { b"3" } else { b"2" };
     let question: Vec<&[u8]> = [SEE, COMMAND, resp].into_iter().chain(args.from(2)).collect();
     let answers = ask_all(cx, &question).await.into_iter().map(|(member, answer)| {

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 
 use super::{LINES, SEE, ask_all};
 use crate::client::access::Standing;
-use crate::client::commands::{Answer, Context};
+use crate::client::acl::Origin;
+use crate::client::commands::{Answer, Arguments, Context};
 use crate::client::session::{Session, Taken};
 use crate::client::{slowlog, table};
 use crate::worker::Turn;
@@ -88,13 +89,18 @@ pub async fn monitor(cx: &Context) -> Answer {
     Ok(Reply::Ok)
 }
 
-/// Sends the client lines until it is gone, or has said RESET.
+/// Sends the client lines until it disconnects, sends RESET, or loses the permission for MONITOR.
 async fn follow(cx: Context, name: u64) {
     loop {
         tokio::time::sleep(FETCH_EVERY).await;
         let lines = fetch(&cx, name).await;
         let connection = cx.connection().filter(|one| one.session.borrow().settings.monitor == Some(name));
         let Some(connection) = connection else { return };
+        let request: Arguments = ["monitor"].into_iter().collect();
+        let user = connection.session.borrow().settings.user.id;
+        if cx.copy().of_user(Some(user)).authorize(Origin::TopLevel, request.args()).is_err() {
+            return connection.close();
+        }
         if !lines.is_empty() {
             connection.session.borrow_mut().pipeline.immediate(|out| out.extend(lines));
             connection.flush(cx.worker());

@@ -218,6 +218,11 @@ impl Command {
         self.flags.has("write") || self.flags.has("readonly") || self.group == Group::Scripting
     }
 
+    /// Whether it is EVAL, EVALSHA, FCALL or one of their read-only variants.
+    pub fn runs_script(&self) -> bool {
+        self.group == Group::Scripting && !self.keys.is_empty()
+    }
+
     /// Whether it changes what its connection listens to.
     pub fn changes_subscriptions(&self) -> bool {
         self.group == Group::PubSub && self.name.ends_with("subscribe")

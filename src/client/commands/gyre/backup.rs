@@ -32,7 +32,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// `GYRE BACKUP`: makes a checkpoint, and answers its files. `GYRE BACKUP file offset`: the next bytes of one.
 pub async fn backup(cx: &Context, args: &Arguments) -> Answer {
-    if let Some(user) = cx.user()
+    if let Some(user) = cx.restrictions()
         && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
     {
         return Err(CommandError::text("NOPERM a backup is for users who may read all keys"));
@@ -129,7 +129,7 @@ pub fn forgotten(node: &Node) -> Reply {
 /// `GYRE RESTORE key database rows`, which are an [encoded](Record::encoded) record. Nil if the database was flushed since.
 pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
     // He could make himself another user.
-    if cx.user().is_some() {
+    if cx.restrictions().is_some() {
         return Err(CommandError::text("ERR restoring is for users who may do everything"));
     }
     let node = cx.node();

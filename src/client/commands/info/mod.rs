@@ -17,7 +17,6 @@ use gyre_storage::{KeyCount, SlotSet};
 use crate::client::commands::{Answer, Arguments, Context, Immediate, REDIS_VERSION, cluster, gyre};
 use crate::client::health;
 use crate::client::metrics::CommandStats;
-use crate::client::scripts;
 use crate::config::{ClientMode, Config};
 
 use process::Process;
@@ -172,8 +171,7 @@ fn memory(text: &mut Text, cx: &Immediate<'_>) {
     text.size("max_data", config.max_data as u64);
     text.size("used_data", cx.node.control.load().eviction.bytes);
     text.field("mem_fragmentation_ratio", "1.00");
-    let scripts = cx.shared.scripts.count(cx.node.store.horizon(scripts::SCRIPTS_DB));
-    text.field("number_of_cached_scripts", scripts);
+    text.field("number_of_cached_scripts", cx.shared.scripts.cache(cx.node).len());
     text.zeros(&["mem_replication_backlog", "mem_clients_slaves", "active_defrag_running"]);
     text.field("mem_allocator", "jemalloc");
 }
@@ -212,6 +210,7 @@ fn stats(text: &mut Text, cx: &Immediate<'_>) {
     let (expired, evicted) = metrics.expired_and_evicted(&cx.node.control.load());
     text.field("expired_keys", expired);
     text.field("evicted_keys", evicted);
+    text.field("evicted_scripts", cx.shared.scripts.cache(cx.node).evictions());
     text.field("keyspace_hits", totals.hits);
     text.field("keyspace_misses", totals.misses);
     let ByKind { channels, patterns, shards } = cx.shared.channels.lock().counts();

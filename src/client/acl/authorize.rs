@@ -1,0 +1,61 @@
+//! The authorization check that every entry point uses: RESP, HTTP, transactions, scripts and blocked commands.
+
+use gyre_protocol::Args;
+
+use super::log::{AclLog, Refusal};
+use super::{Denied, User};
+use crate::client::commands::CommandError;
+use crate::client::table::Command;
+use crate::worker::node::Node;
+
+/// Where a command comes from: the `context` of an `ACL LOG` entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    TopLevel,
+    Multi,
+    Script,
+}
+
+impl Origin {
+    /// The name that Redis uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Origin::TopLevel => "toplevel",
+            Origin::Multi => "multi",
+            Origin::Script => "lua",
+        }
+    }
+}
+
+/// A request that the rules of its user do not permit.
+#[derive(Debug)]
+pub struct Denial {
+    pub denied: Denied,
+    /// The explanation for the client, without an error code.
+    pub message: String,
+}
+
+impl Denial {
+    /// The `NOPERM` error.
+    pub fn into_error(self) -> CommandError {
+        CommandError::Text(format!("NOPERM {}", self.message).into())
+    }
+}
+
+/// Checks whether `user` may run `command` with `args`.
+///
+/// # Errors
+/// It may not. The denial is recorded in `log`, with the description that `client` returns.
+pub fn authorize(
+    node: &Node,
+    log: &AclLog,
+    user: &User,
+    (command, args): (&Command, Args<'_>),
+    origin: Origin,
+    client: impl FnOnce() -> Vec<u8>,
+) -> Result<(), Denial> {
+    let Err(denied) = user.check(command, args) else { return Ok(()) };
+    let refusal = Refusal::denied(origin, user, (command, args, denied), client());
+    log.record(node.config.load().acllog_max_len, refusal, node.now().wall);
+    Err(Denial { denied, message: user.explain(command, denied) })
+}

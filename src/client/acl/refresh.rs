@@ -1,0 +1,164 @@
+//! Keeps a node's copy of the [users](super::users) up to date.
+//!
+//! Each node reads the users at STRICT QUORUM once a second, and at once when a peer reports a change. It persists its
+//! copy, and uses it after a restart until the replicas are reachable.
+//!
+//! An empty read means "everything is permitted", but it is also what replicas return after losing their disks. So a
+//! read never replaces the copy: the two are merged like any two versions of a record, and rows that the replicas
+//! lack are written back. A node without a copy first asks the other members for theirs.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use gyre_cluster::coordinator::Wanted;
+use gyre_cluster::level::{Consistency, Level};
+use gyre_cluster::outcome::Outcome;
+use gyre_storage::{Hlc, KeyRef, Record};
+
+use super::users::{USERS, USERS_DB, Users, entries};
+use super::{DEFAULT, User};
+use crate::client::errands;
+use crate::client::shared::Shared;
+use crate::error::StartError;
+use crate::identity::META_USERS;
+use crate::worker::Worker;
+use crate::worker::node::Node;
+use crate::worker::turn::blocking;
+
+/// The interval at which a node checks for changes that it was not notified of.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval until the first refresh has succeeded.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// A fallback replica may know no user, so only the key's own replicas are read.
+const LEVEL: Level = Level::strict(Consistency::Quorum);
+
+/// Installs the copy that `node` persisted before it stopped, if there is one.
+///
+/// # Errors
+/// The store cannot be read, or the copy is corrupt.
+pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartError> {
+    if let Some(bytes) = node.store.meta_get(META_USERS)? {
+        let what =
+            "the data directory's copy of the ACL users is corrupt: start this node with an empty directory";
+        install(node, users, Record::decode(&bytes).map_err(|_| StartError::Identity { what: what.into() })?);
+    }
+    Ok(())
+}
+
+/// Refreshes the users periodically, for as long as the node runs.
+pub async fn run(worker: Rc<Worker>, shared: Arc<Shared>) {
+    loop {
+        refresh(&worker, &shared.users).await;
+        let has_read = worker.node().has_users.load(Ordering::Relaxed);
+        tokio::time::sleep(if has_read { REFRESH_INTERVAL } else { RETRY_INTERVAL }).await;
+    }
+}
+
+/// Reads the users, and returns once all connections of this node apply the result. Returns `false`, and changes
+/// nothing, if too few nodes replied.
+pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
+    let node = worker.node();
+    if !node.has_formed() {
+        return false;
+    }
+    let _exclusive = users.refreshing.lock().await;
+    let key = KeyRef::new(USERS_DB, USERS);
+    let read = worker.ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, LEVEL));
+    let Outcome::Record(read) = read.await else { return false };
+    let own = users.record();
+    let earlier = match &own {
+        Some(own) => Some(own.clone()),
+        None => combine_copies(&errands::users_of_peers(worker).await, &read),
+    };
+    let Some(earlier) = earlier else { return false };
+    let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
+    let merged = merge(&earlier, &read, Hlc::from_millis(node.now().wall.0.saturating_sub(grace_ms)));
+    if own.as_ref() != Some(&merged) {
+        install(node, users, merged.clone());
+        notify_workers(worker).await;
+        persist(node, merged.clone()).await;
+    }
+    node.has_users.store(true, Ordering::Relaxed);
+    if !entries(&merged).eq(entries(&read)) && merged.rows(key).next().is_some() {
+        // If this fails, the next refresh repeats it.
+        let written = worker.ask(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
+        if let Outcome::Written(_) = written {
+            tracing::warn!(
+                "the replicas of the ACL users had lost changes; restored them from this node's copy"
+            );
+        }
+    }
+    true
+}
+
+/// The union of an `earlier` copy and the record that was `read`. Tombstones older than `purged_before` are dropped
+/// if the replicas no longer have them, so that deleted users do not accumulate.
+fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
+    let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS));
+    let is_complete = entries(&merged).eq(entries(read))
+        && merged.rows(key).all(|row| row.version.hlc < purged_before || read.covers(&row));
+    if is_complete { read.clone() } else { merged }
+}
+
+/// What another member replies when it is asked for its copy of the users.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PeerCopy {
+    Known(Record),
+    /// The member has no copy either.
+    Unknown,
+    /// The member is down or did not reply, and may have a copy.
+    NoReply,
+}
+
+/// The union of the `copies` of all other members, for a node that has none and has `read` the replicas.
+///
+/// Returns `None` if no user was found anywhere but a member did not reply: a new cluster cannot be told from one
+/// whose replicas lost the users then.
+fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
+    let known = copies.iter().filter_map(|copy| match copy {
+        PeerCopy::Known(record) => Some(record.clone()),
+        PeerCopy::Unknown | PeerCopy::NoReply => None,
+    });
+    let is_conclusive = entries(read).next().is_some() || !copies.contains(&PeerCopy::NoReply);
+    known.reduce(|all, one| all.merge(&one)).or(is_conclusive.then_some(Record::ABSENT))
+}
+
+fn install(node: &Node, users: &Users, record: Record) {
+    users.install(record);
+    let is_open = |user: Arc<User>| user.is_open() && user.is_unrestricted();
+    node.restricts_anonymous.store(!users.get(DEFAULT).is_some_and(is_open), Ordering::Release);
+}
+
+/// Returns once every worker has applied the current users to its connections.
+async fn notify_workers(worker: &Rc<Worker>) {
+    let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
+    worker.node().on_every_worker(move |worker| {
+        worker.clients().users_changed(worker);
+        let _is_kept_until_then = &done;
+    });
+    while all_done.recv().await.is_some() {}
+}
+
+async fn persist(node: &Node, record: Record) {
+    let store = Arc::clone(&node.store);
+    if let Err(error) = blocking(move || store.meta_put_durably(META_USERS, record.encoded())).await {
+        tracing::warn!(%error, "cannot persist the ACL users: after a restart this node begins with older ones");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerCopy::{Known, NoReply, Unknown};
+    use super::*;
+
+    #[test]
+    fn an_empty_read_is_trusted_only_if_a_member_has_a_copy_or_all_have_replied() {
+        let combined = |copies: &[PeerCopy]| combine_copies(copies, &Record::ABSENT);
+        assert_eq!(combined(&[]), Some(Record::ABSENT));
+        assert_eq!(combined(&[Unknown, Unknown]), Some(Record::ABSENT));
+        assert_eq!(combined(&[Known(Record::ABSENT), NoReply]), Some(Record::ABSENT));
+        assert_eq!(combined(&[Unknown, Unknown, NoReply]), None);
+    }
+}

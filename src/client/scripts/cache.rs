@@ -1,0 +1,155 @@
+//! A node's in-memory cache of script texts, by SHA-1.
+
+use gyre_scripting::{Sha, Source};
+use gyre_storage::Hlc;
+use lru::LruCache;
+
+/// The number of scripts from EVAL that a node keeps, as in Redis 7.4.
+pub const EVALUATED_MAX: usize = 500;
+/// The total length of the texts in each of the two parts of the cache.
+const PART_BYTES_MAX: usize = 64 << 20;
+
+/// How a script became known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Provenance {
+    /// By EVAL. It exists only in the caches of nodes, and is lost once all of them have evicted it.
+    Evaluated,
+    /// By SCRIPT LOAD. It is stored in the cluster, and is read again after an eviction.
+    Loaded,
+}
+
+/// Scripts that have compiled. The least recently used ones are evicted.
+pub struct ScriptCache {
+    evaluated: Part,
+    loaded: Part,
+    /// The time of the latest SCRIPT FLUSH that this cache reflects.
+    flushed_at: Hlc,
+    /// How many scripts from EVAL have been evicted.
+    evictions: u64,
+}
+
+struct Part {
+    sources: LruCache<Sha, Source>,
+    bytes: usize,
+}
+
+impl Default for ScriptCache {
+    fn default() -> Self {
+        ScriptCache { evaluated: Part::new(), loaded: Part::new(), flushed_at: Hlc(0), evictions: 0 }
+    }
+}
+
+impl ScriptCache {
+    /// Empties the cache if a SCRIPT FLUSH at `flushed_at` is new to it.
+    pub fn apply_flush(&mut self, flushed_at: Hlc) {
+        if self.flushed_at < flushed_at {
+            *self = ScriptCache { flushed_at, evictions: self.evictions, ..ScriptCache::default() };
+        }
+    }
+
+    /// The time of the latest SCRIPT FLUSH that this cache reflects.
+    pub fn flushed_at(&self) -> Hlc {
+        self.flushed_at
+    }
+
+    /// The script `sha`, which becomes the most recently used one.
+    pub fn get(&mut self, sha: Sha) -> Option<Source> {
+        self.loaded.sources.get(&sha).or_else(|| self.evaluated.sources.get(&sha)).cloned()
+    }
+
+    /// Adds `source`, unless a SCRIPT FLUSH later than `flushed_at` has removed it since it was obtained.
+    pub fn insert(&mut self, source: &Source, provenance: Provenance, flushed_at: Hlc) {
+        self.apply_flush(flushed_at);
+        match provenance {
+            _ if flushed_at < self.flushed_at => {}
+            Provenance::Evaluated if self.loaded.sources.contains(&source.sha()) => {}
+            Provenance::Evaluated => self.evictions += self.evaluated.insert(source, EVALUATED_MAX),
+            Provenance::Loaded => {
+                self.evaluated.remove(source.sha());
+                self.loaded.insert(source, usize::MAX);
+            }
+        }
+    }
+
+    /// The number of cached scripts.
+    pub fn len(&self) -> usize {
+        self.evaluated.sources.len() + self.loaded.sources.len()
+    }
+
+    /// How many scripts from EVAL have been evicted since the node started.
+    pub fn evictions(&self) -> u64 {
+        self.evictions
+    }
+}
+
+impl Part {
+    fn new() -> Part {
+        Part { sources: LruCache::unbounded(), bytes: 0 }
+    }
+
+    /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and [`PART_BYTES_MAX`].
+    fn insert(&mut self, source: &Source, count_max: usize) -> u64 {
+        if self.sources.put(source.sha(), source.clone()).is_none() {
+            self.bytes += weight(source);
+        }
+        let mut evicted = 0;
+        while (self.sources.len() > count_max || self.bytes > PART_BYTES_MAX)
+            && let Some((_, oldest)) = self.sources.pop_lru()
+        {
+            self.bytes -= weight(&oldest);
+            evicted += 1;
+        }
+        evicted
+    }
+
+    fn remove(&mut self, sha: Sha) {
+        self.bytes -= self.sources.pop(&sha).as_ref().map_or(0, weight);
+    }
+}
+
+/// The memory that a cached script takes, in bytes, approximately.
+fn weight(source: &Source) -> usize {
+    const ENTRY_BYTES: usize = 128;
+    source.text().len() + ENTRY_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn script(number: usize, bytes: usize) -> Source {
+        Source::new(format!("return {number}{}", " ".repeat(bytes)).into_bytes())
+    }
+
+    #[test]
+    fn eval_evicts_the_least_recently_used_script_and_never_a_loaded_one() {
+        let mut cache = ScriptCache::default();
+        let (loaded, busy, idle) = (script(0, 0), script(1, 0), script(2, 0));
+        cache.insert(&loaded, Provenance::Evaluated, Hlc(0));
+        cache.insert(&loaded, Provenance::Loaded, Hlc(0));
+        for number in 1..=EVALUATED_MAX + 1 {
+            cache.insert(&script(number, 0), Provenance::Evaluated, Hlc(0));
+            assert_eq!(cache.get(busy.sha()).as_ref(), Some(&busy));
+        }
+        assert_eq!((cache.len(), cache.evictions()), (EVALUATED_MAX + 1, 1));
+        assert_eq!((cache.get(idle.sha()), cache.get(loaded.sha())), (None, Some(loaded)));
+    }
+
+    #[test]
+    fn the_total_length_is_bounded() {
+        let mut cache = ScriptCache::default();
+        (0..5).for_each(|number| {
+            cache.insert(&script(number, PART_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0))
+        });
+        assert_eq!(cache.len(), 3);
+    }
+
+    #[test]
+    fn a_script_obtained_before_a_flush_is_not_cached_after_it() {
+        let mut cache = ScriptCache::default();
+        cache.insert(&script(0, 0), Provenance::Loaded, Hlc(0));
+        cache.apply_flush(Hlc(5));
+        cache.insert(&script(1, 0), Provenance::Evaluated, Hlc(4));
+        assert_eq!(cache.len(), 0);
+    }
+}

@@ -1,0 +1,97 @@
+//! The RPCs about scripts that nodes send each other.
+
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use gyre_cluster::node::NodeId;
+use gyre_protocol::{Args, integer};
+use gyre_scripting::{Sha, Source};
+use gyre_storage::Hlc;
+
+use super::Scripts;
+use super::cache::Provenance;
+use crate::client::commands::Context;
+use crate::client::errands;
+use crate::worker::Worker;
+use crate::worker::node::Node;
+
+/// A request to another node. Its reply is empty unless the variant says otherwise.
+#[derive(Debug, PartialEq)]
+pub enum ScriptRequest {
+    /// Caches a script from EVAL. `flushed_at` is the time of the latest SCRIPT FLUSH that the sender knows.
+    Cache { source: Source, flushed_at: Hlc },
+    /// Replies with the text of a cached script.
+    Fetch { sha: Sha, flushed_at: Hlc },
+    /// Kills all running scripts, and replies with a byte if there was one.
+    KillAll,
+    /// Kills the slow scripts of a job whose client has disconnected.
+    KillAbandoned { job: u64 },
+    /// Replies with the [longest-running](super::running::RunningScripts::longest) script: the milliseconds since its
+    /// start in 8 bytes, big-endian, and its name.
+    Longest,
+}
+
+impl ScriptRequest {
+    /// The first argument of every such request.
+    pub const NAME: &[u8] = b"script";
+
+    /// Sends the request to `node`. Returns `None` if the node is down or does not reply.
+    pub async fn send(&self, worker: &Rc<Worker>, node: NodeId) -> Option<Vec<u8>> {
+        let digits;
+        let (kind, bytes, number): (&[u8], &[u8], _) = match self {
+            Self::Cache { source, flushed_at } => (b"cache", source.text(), flushed_at.0),
+            Self::Fetch { sha, flushed_at } => {
+                digits = sha.to_string();
+                (b"fetch", digits.as_bytes(), flushed_at.0)
+            }
+            Self::KillAll => (b"kill-all", b"", 0),
+            Self::KillAbandoned { job } => (b"kill-abandoned", b"", *job),
+            Self::Longest => (b"longest", b"", 0),
+        };
+        errands::tell(worker, node, &[Self::NAME, kind, bytes], [number]).await
+    }
+
+    /// Reads what [`ScriptRequest::send`] has sent; `None` if it is malformed.
+    pub fn decode(args: Args<'_>) -> Option<ScriptRequest> {
+        let (bytes, number) = (args.arg(2), integer(args.arg(3))?.cast_unsigned());
+        match args.arg(1) {
+            b"cache" => Some(Self::Cache { source: Source::new(bytes), flushed_at: Hlc(number) }),
+            b"fetch" => Some(Self::Fetch { sha: Sha::parse(bytes)?, flushed_at: Hlc(number) }),
+            b"kill-all" => Some(Self::KillAll),
+            b"kill-abandoned" => Some(Self::KillAbandoned { job: number }),
+            b"longest" => Some(Self::Longest),
+            _ => None,
+        }
+    }
+
+    /// Executes the request on this node, and returns the reply.
+    pub fn serve(&self, node: &Node, scripts: &Scripts) -> Vec<u8> {
+        match self {
+            Self::Cache { source, flushed_at } => {
+                scripts.cache(node).insert(source, Provenance::Evaluated, *flushed_at);
+                Vec::new()
+            }
+            Self::Fetch { sha, flushed_at } => {
+                let mut cache = scripts.cache(node);
+                cache.apply_flush(*flushed_at);
+                cache.get(*sha).map_or_else(Vec::new, |source| source.text().to_vec())
+            }
+            Self::KillAll => Vec::from_iter(scripts.running.kill_all().then_some(1)),
+            Self::KillAbandoned { job } => {
+                scripts.running.kill_abandoned(*job);
+                Vec::new()
+            }
+            Self::Longest => scripts.running.longest().map_or_else(Vec::new, |(elapsed, name)| {
+                let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+                [&elapsed_ms.to_be_bytes(), name.as_bytes()].concat()
+            }),
+        }
+    }
+
+    /// Executes the request on this node and on all others that are up. Returns the replies that are not empty.
+    pub async fn broadcast(&self, cx: &Context) -> Vec<Vec<u8>> {
+        let own = self.serve(cx.node(), &cx.shared().scripts);
+        let others = errands::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));
+        join_all(others).await.into_iter().flatten().chain([own]).filter(|reply| !reply.is_empty()).collect()
+    }
+}

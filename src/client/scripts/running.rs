@@ -1,0 +1,139 @@
+//! The scripts that are running on a node, and the reasons for which they are stopped.
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use gyre_scripting::{Code, Sha};
+use parking_lot::Mutex;
+use slab::Slab;
+
+use super::ScriptRequest;
+use crate::client::commands::Context;
+use crate::client::jobs::Job;
+
+/// A script may run this long after its start even if its client has disconnected, because some clients send a
+/// command and close the connection without waiting for the reply.
+pub const SLOW_AFTER: Duration = Duration::from_secs(2);
+/// The interval at which the client of a slow job is checked.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why a script is stopped. Its writes are discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    Killed,
+    ClientDisconnected,
+    UserDeleted,
+    TimedOut,
+}
+
+impl Stop {
+    /// The error reply.
+    pub fn error(self) -> &'static str {
+        match self {
+            Stop::Killed => "ERR Error running script: Script killed by user with SCRIPT KILL.",
+            Stop::ClientDisconnected => {
+                "ERR the script was stopped because its client had closed the connection"
+            }
+            Stop::UserDeleted => "NOPERM the script was stopped because its user was deleted",
+            Stop::TimedOut => {
+                "ERR the script exceeded script-timeout-ms and was stopped; it has written nothing"
+            }
+        }
+    }
+}
+
+/// One running script.
+pub struct RunningScript {
+    sha: Sha,
+    /// The name of the function, if it is one.
+    function: Option<String>,
+    /// The id of its [`Job`].
+    job: u64,
+    pub started: Instant,
+    /// Set by any thread to stop the script at its next step.
+    pub stop: OnceLock<Stop>,
+}
+
+impl RunningScript {
+    /// The name of the function, or the SHA-1 of the script.
+    pub fn name(&self) -> String {
+        self.function.clone().unwrap_or_else(|| self.sha.to_string())
+    }
+}
+
+/// All scripts that are running on a node, or waiting for an interpreter.
+#[derive(Default)]
+pub struct RunningScripts(Mutex<Slab<Arc<RunningScript>>>);
+
+/// Lists a script until it is dropped.
+pub struct Registration<'a> {
+    all: &'a RunningScripts,
+    index: usize,
+    pub script: Arc<RunningScript>,
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.all.0.lock().remove(self.index);
+    }
+}
+
+impl RunningScripts {
+    /// Lists `code`, which starts now as a part of the job `job`.
+    pub fn register(&self, code: &Code, job: u64) -> Registration<'_> {
+        let (sha, function) = match code {
+            Code::Script(source) | Code::Check(source) | Code::Library(source) => (source.sha(), None),
+            Code::Function { library, name } => (library.sha(), Some(name.clone())),
+        };
+        let script =
+            Arc::new(RunningScript { sha, function, job, started: Instant::now(), stop: OnceLock::new() });
+        Registration { all: self, index: self.0.lock().insert(Arc::clone(&script)), script }
+    }
+
+    /// Stops all scripts, and returns whether there was one.
+    pub fn kill_all(&self) -> bool {
+        let all = self.0.lock();
+        all.iter().for_each(|(_, script)| _ = script.stop.set(Stop::Killed));
+        !all.is_empty()
+    }
+
+    /// Stops the script of `job`, if it has run for [`SLOW_AFTER`].
+    pub fn kill_abandoned(&self, job: u64) {
+        for (_, script) in &*self.0.lock() {
+            if script.job == job && script.started.elapsed() >= SLOW_AFTER {
+                _ = script.stop.set(Stop::ClientDisconnected);
+            }
+        }
+    }
+
+    /// The running time and the name of the script that started first.
+    pub fn longest(&self) -> Option<(Duration, String)> {
+        let all = self.0.lock();
+        let (_, first) = all.iter().min_by_key(|(_, script)| script.started)?;
+        Some((first.started.elapsed(), first.name()))
+    }
+}
+
+/// Watches the client of `cx` while `job` runs. Once the client has disconnected, stops the job's slow scripts on
+/// whichever node they run. Never returns; drop the future when the job ends.
+pub async fn stop_when_abandoned(cx: &Context, job: &Job) -> Infallible {
+    if job.runs_scripts() {
+        tokio::time::sleep(SLOW_AFTER).await;
+        Box::pin(watch_client(cx, job.id)).await;
+    }
+    std::future::pending().await
+}
+
+async fn watch_client(cx: &Context, job: u64) {
+    let watched = cx.connection().map(|connection| connection.watch_for_disconnect());
+    while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+    }
+    drop(watched);
+    loop {
+        // The job may still be queued, or run another script next.
+        ScriptRequest::KillAbandoned { job }.broadcast(cx).await;
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,105 @@
+//! Finds the text of a script on whichever node needs it.
+//!
+//! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the node that
+//! runs the script caches it, and sends it to the replicas of that key so that it survives the loss of the node.
+//! EVALSHA looks in the local cache, then in the cluster, then in the caches of all other nodes.
+
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use gyre_scripting::{Sha, Source};
+use gyre_storage::{Hlc, KeyRef, View};
+
+use super::cache::Provenance;
+use super::{SCRIPTS_DB, ScriptRequest, check};
+use crate::client::access::OVERWEIGHT;
+use crate::client::commands::{CommandError, Context};
+use crate::client::errands;
+
+/// The script that EVAL has sent, which EVALSHA finds from now on.
+///
+/// # Errors
+/// It does not compile. Nothing is cached then.
+pub async fn evaluated(cx: &Context, text: &[u8]) -> Result<Source, CommandError> {
+    let flushed_at = match lookup(cx, Sha::of(text)) {
+        Ok(source) => return Ok(source),
+        Err(flushed_at) => flushed_at,
+    };
+    let source = Source::new(text);
+    Box::pin(check(cx, &source)).await?;
+    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Evaluated, flushed_at);
+    let request = Rc::new(ScriptRequest::Cache { source: source.clone(), flushed_at });
+    let slot = KeyRef::new(SCRIPTS_DB, source.sha().to_string().as_bytes()).slot();
+    for &node in cx.node().ring().replicas(slot).iter().filter(|node| **node != cx.node().id) {
+        let (worker, request) = (Rc::clone(cx.worker()), Rc::clone(&request));
+        tokio::task::spawn_local(async move { request.send(&worker, node).await });
+    }
+    Ok(source)
+}
+
+/// Stores the script of SCRIPT LOAD in the cluster, until SCRIPT FLUSH.
+///
+/// # Errors
+/// It does not compile, the node exceeds `max-data`, or the write fails.
+pub async fn load(cx: &Context, text: &[u8]) -> Result<Source, CommandError> {
+    let source = Source::new(text);
+    check(cx, &source).await?;
+    // Clients load their scripts again after every reconnect, which must not fail on a full node.
+    if cx.node().is_overweight.load(Ordering::Relaxed) && stored(cx, source.sha()).await?.is_none() {
+        return Err(CommandError::text(OVERWEIGHT));
+    }
+    let flushed_at = cx.shared().scripts.cache(cx.node()).flushed_at();
+    cx.outside().write(SCRIPTS_DB, source.sha().to_string().as_bytes(), Some(text), None).await?;
+    cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Loaded, flushed_at);
+    Ok(source)
+}
+
+/// The script whose SHA-1 is `digits`; `None` if no node that is up knows it.
+///
+/// # Errors
+/// No node has it cached, and the stored scripts cannot be read.
+pub async fn find(cx: &Context, digits: &[u8]) -> Result<Option<Source>, CommandError> {
+    let Some(sha) = Sha::parse(digits) else { return Ok(None) };
+    match lookup(cx, sha) {
+        Ok(source) => Ok(Some(source)),
+        Err(flushed_at) => Box::pin(fetch(cx, sha, flushed_at)).await,
+    }
+}
+
+/// The script from this node's cache, or else the time of the latest SCRIPT FLUSH.
+fn lookup(cx: &Context, sha: Sha) -> Result<Source, Hlc> {
+    let mut cache = cx.shared().scripts.cache(cx.node());
+    cache.get(sha).ok_or(cache.flushed_at())
+}
+
+async fn fetch(cx: &Context, sha: Sha, flushed_at: Hlc) -> Result<Option<Source>, CommandError> {
+    let (source, provenance) = match stored(cx, sha).await {
+        Ok(Some(source)) => (source, Provenance::Loaded),
+        missing => match cached_by_peer(cx, sha, flushed_at).await {
+            Some(source) => (source, Provenance::Evaluated),
+            None => return missing,
+        },
+    };
+    cx.shared().scripts.cache(cx.node()).insert(&source, provenance, flushed_at);
+    Ok(Some(source))
+}
+
+async fn stored(cx: &Context, sha: Sha) -> Result<Option<Source>, CommandError> {
+    let cx = cx.outside();
+    let record = cx.read(SCRIPTS_DB, sha.to_string().as_bytes()).await?;
+    Ok(record.view(cx.now()).and_then(View::text).map(|text| Source::new(&*text)))
+}
+
+async fn cached_by_peer(cx: &Context, sha: Sha, flushed_at: Hlc) -> Option<Source> {
+    let request = ScriptRequest::Fetch { sha, flushed_at };
+    let peers = errands::peers(cx.node()).into_iter();
+    let mut replies: FuturesUnordered<_> = peers.map(|node| request.send(cx.worker(), node)).collect();
+    while let Some(reply) = replies.next().await {
+        if let Some(text) = reply.filter(|text| Sha::of(text) == sha) {
+            return Some(Source::new(text));
+        }
+    }
+    None
+}

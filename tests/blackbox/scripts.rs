@@ -1,0 +1,113 @@
+//! The script cache, and how endless scripts end.
+
+use gyre_scripting::sha1hex;
+
+use crate::support::client::encode;
+use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
+
+const ENDLESS: &str = "redis.call('SET', KEYS[1], 'partial') while true do end";
+
+fn eval(client: &mut Client, script: &str, key: &str) -> Reply {
+    client.call(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()])
+}
+
+fn exists(client: &mut Client, script: &str) -> bool {
+    client.run(&format!("SCRIPT EXISTS {}", sha1hex(script.as_bytes()))).array() == [Reply::Integer(1)]
+}
+
+/// The name of the script that FUNCTION STATS shows as running.
+fn running(client: &mut Client) -> Option<String> {
+    Some(client.run("FUNCTION STATS").field("running_script")?.field("name")?.clone().text())
+}
+
+#[test]
+fn evalsha_works_through_every_node_after_an_eval_through_any() {
+    let cluster = Cluster::start(5);
+    let mut clients = cluster.clients();
+    for round in 0..10 {
+        let script = format!("return {round}");
+        let evalsha = |key: usize| format!("EVALSHA {} 1 key:{key}", sha1hex(script.as_bytes()));
+        let first = &mut clients[round % 5];
+        first.run("MULTI");
+        eval(first, &script, &format!("key:{round}"));
+        first.run(&evalsha(round + 1));
+        let expected = Reply::Integer(round.try_into().unwrap());
+        assert_eq!(first.run("EXEC").array(), [expected.clone(), expected.clone()]);
+        for (index, client) in clients.iter_mut().enumerate() {
+            assert_eq!(client.run(&evalsha(index)), expected);
+        }
+    }
+    assert_eq!(clients[0].run("SCRIPT FLUSH"), Reply::ok());
+    assert!(!exists(&mut clients[0], "return 9"));
+}
+
+#[test]
+fn a_script_from_eval_outlives_the_node_that_ran_it() {
+    let mut cluster = Cluster::start(3);
+    assert_eq!(cluster.client(0).call(&[b"EVAL", b"return 1", b"0"]), Reply::Integer(1));
+    let cached = || cluster.client(1).info("memory", "number_of_cached_scripts");
+    eventually_equals("another node caches it", &"1".to_string(), cached);
+    cluster.nodes[0].kill();
+    assert!(exists(&mut cluster.client(2), "return 1"));
+}
+
+#[test]
+fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    for _ in 0..2 {
+        assert!(eval(&mut client, "return (", "k").error().contains("Error compiling script"));
+    }
+    assert!(!exists(&mut client, "return ("));
+    client.call(&[b"SCRIPT", b"LOAD", b"return 'loaded'"]);
+    for number in 0..510 {
+        for _ in 0..2 {
+            assert_eq!(eval(&mut client, &format!("return {number}"), "k"), Reply::Integer(number));
+        }
+    }
+    assert_eq!(client.info("stats", "evicted_scripts"), "10");
+    let known = ["return 9", "return 10", "return 'loaded'"].map(|script| exists(&mut client, script));
+    assert_eq!(known, [false, true, true]);
+}
+
+#[test]
+fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
+    let cluster = Cluster::start(3);
+    let mut observer = cluster.client(2);
+    // At least one of the two runs on another node than its client's.
+    for entry in 0..2 {
+        let mut client = cluster.client(entry);
+        // The PING cannot begin, and must not keep the node from noticing the disconnect.
+        let requests = [encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
+        client.send_raw(&requests).unwrap();
+        eventually_equals("it runs", &Some(sha1hex(ENDLESS.as_bytes())), || running(&mut observer));
+        drop(client);
+        assert_eq!(eval(&mut observer, "return redis.call('GET', KEYS[1])", "k"), Reply::Null);
+        assert_eq!(running(&mut observer), None);
+    }
+}
+
+#[test]
+fn an_endless_script_ends_with_its_user_or_at_the_timeout() {
+    let cluster = Cluster::start(1);
+    let (mut admin, mut app) = (cluster.client(0), cluster.client(0));
+    admin.run("ACL SETUSER app on >p ~* &* +@all");
+    app.run("AUTH app p");
+    app.send_raw(&encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"])).unwrap();
+    eventually("it runs", || running(&mut admin).ok_or(()));
+    assert_eq!(admin.run("ACL DELUSER app"), Reply::Integer(1));
+    assert!(app.receive().unwrap().error().contains("its user was deleted"));
+
+    assert_eq!(admin.run("CONFIG SET script-timeout-ms 100"), Reply::ok());
+    for script in [ENDLESS, "while true do redis.pcall('SET', KEYS[1], 'partial') end"] {
+        assert!(eval(&mut admin, script, "k").error().contains("script-timeout-ms"), "{script}");
+    }
+    assert_eq!(admin.run("GET k"), Reply::Null);
+}
+
+#[test]
+fn a_script_cannot_forge_a_log_line() {
+    let cluster = Cluster::start(1);
+    eval(&mut cluster.client(0), r"redis.log(redis.LOG_WARNING, 'one\nforged\rline')", "k");
+    cluster.nodes[0].wait_for_log(r"script: one\nforged\rline");
+}
