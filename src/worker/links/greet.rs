@@ -2,6 +2,7 @@
 
 use std::io;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -14,8 +15,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::Stream;
 use crate::worker::Worker;
-use crate::worker::links::seat;
+use crate::worker::links::{owner, seat};
 use crate::worker::node::Node;
+use crate::worker::turn::blocking;
 
 /// How long the other side may take for the whole handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -45,6 +47,12 @@ pub(super) enum GreetError {
     /// The cluster has met a later start of this node than its directory knows.
     #[error("this node runs on an older copy of its data directory")]
     OldCopy,
+    /// The peer has proven nothing, and could bypass the ACL users.
+    #[error(
+        "the peer runs as another Unix user and has proven no secret, while ACL users restrict clients: set the same \
+         cluster-secret on all nodes"
+    )]
+    OtherUser,
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
@@ -145,8 +153,24 @@ async fn run(
         let progress = progress?;
         buffer.advance(progress.consumed);
         if let Some(peer) = progress.peer {
+            check_owner(stream, node).await?;
             return Ok((peer, buffer));
         }
+    }
+}
+
+/// Rejects a peer that has proven no secret, unless it could access all data anyway.
+async fn check_owner(stream: &Stream, node: &Node) -> Result<(), GreetError> {
+    let config = node.config.load_full();
+    let has_proof = config.are_peers_proven() || !config.peer_secret().is_empty();
+    if has_proof || !node.restricts_anonymous.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    let (local, remote) = (stream.socket().local_addr()?, stream.socket().peer_addr()?);
+    if blocking(move || owner::is_own_user(local, remote)).await {
+        Ok(())
+    } else {
+        Err(GreetError::OtherUser)
     }
 }
 
@@ -156,7 +180,7 @@ async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn secret(node: &Node) -> Secret {
-    Secret(node.config.load().cluster_secret.expose().as_bytes().to_vec())
+    Secret(node.config.load().peer_secret().expose().as_bytes().to_vec())
 }
 
 fn nonce() -> Nonce {

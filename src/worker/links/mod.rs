@@ -7,6 +7,7 @@
 
 pub mod dial;
 mod greet;
+mod owner;
 pub mod receive;
 mod seat;
 

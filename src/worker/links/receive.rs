@@ -1,6 +1,7 @@
 //! Reading a link, ours or a peer's, until it ends.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -24,12 +25,18 @@ use crate::worker::clients::Asker;
 use crate::worker::links::greet::{self, GreetError};
 use crate::worker::long::LONG_BYTES;
 use crate::worker::node::wall_us;
+use crate::worker::shell::Pace;
 use crate::worker::{Turn, Worker};
 
 /// What a read asks for at least.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// How long a peer whose data has lapsed is listened to.
 const INFORM_TIME_MAX: Duration = Duration::from_secs(1);
+
+thread_local! {
+    /// Limits the rate at which other local users can cause log lines.
+    static OTHER_USER_LINES: RefCell<Pace> = RefCell::default();
+}
 
 /// Which way a link was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +74,9 @@ pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
             }
             Err(error @ (GreetError::Second | GreetError::Handshake(HandshakeError::Twin { .. }))) => {
                 tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "a peer is refused");
+            }
+            Err(error @ GreetError::OtherUser) if OTHER_USER_LINES.with_borrow_mut(Pace::may_pass) => {
+                tracing::warn!(%error, "a peer is refused");
             }
             Err(error) => tracing::debug!(%error, "a connection to the peer port came to nothing"),
         }

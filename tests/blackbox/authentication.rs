@@ -1,0 +1,151 @@
+//! Authentication fails closed: on new nodes, after the loss of replicas, at the peer port, and for deleted users.
+
+use std::os::unix::process::CommandExt;
+
+use crate::support::cluster::seeds;
+use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
+
+const NOAUTH: &str = "NOAUTH Authentication required.";
+
+/// Creates the user `admin` with the password `p`, and disables `default`.
+fn lock_down(client: &mut Client) {
+    assert_eq!(client.run("SET secret 42"), Reply::ok());
+    assert_eq!(client.run("ACL SETUSER admin on >p ~* &* +@all"), Reply::ok());
+    assert_eq!(client.run("ACL SETUSER default off"), Reply::ok());
+}
+
+/// Sends commands without credentials until `client`'s node knows the users. None of them may succeed.
+fn assert_grants_nothing(client: &mut Client) {
+    eventually("the node knows the users", || {
+        let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
+        let replies = lines.map(|line| client.run(line));
+        assert!(replies.iter().all(|reply| !reply.error().is_empty()), "{replies:?}");
+        if replies[5].error() == NOAUTH { Ok(()) } else { Err(replies) }
+    });
+}
+
+#[test]
+fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
+    let mut cluster = Cluster::start(1);
+    lock_down(&mut cluster.client(0));
+    cluster.nodes[0].freeze();
+    cluster.add(&[]);
+    let mut early = cluster.nodes[1].client_before_ready();
+    for line in ["PING", "CONFIG GET dir", "AUTH default x", "SUBSCRIBE news", "RESET"] {
+        assert!(early.run(line).error().starts_with("UNAVAILABLE the cluster has not formed"), "{line}");
+    }
+    cluster.nodes[0].thaw();
+    assert_grants_nothing(&mut early);
+    assert_eq!(early.run("AUTH admin p"), Reply::ok());
+    assert_eq!(early.run("GET secret"), Reply::bulk("42"));
+}
+
+#[test]
+fn the_users_survive_the_loss_of_all_their_replicas() {
+    let flags = ["--replication-factor", "1"];
+    let mut cluster = Cluster::start_with(3, &flags);
+    let mut admin = cluster.client(0);
+    let ring = admin.run("GYRE RING KEY users");
+    let id = ring.field("replicas").unwrap().clone().array()[0].field("id").unwrap().clone().text();
+    let lost = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
+    lock_down(&mut admin);
+    cluster.nodes[lost].kill();
+    cluster.nodes[lost].lose_disk();
+    let seeds = seeds(&cluster.nodes);
+    cluster.nodes[lost].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
+    assert_grants_nothing(&mut cluster.nodes[lost].client_before_ready());
+    eventually("the users are written back", || {
+        let is_restored = |node: &Node| node.log().contains("restored them from this node's copy");
+        cluster.nodes.iter().any(is_restored).then_some(()).ok_or(())
+    });
+    for mut client in cluster.clients() {
+        assert_eq!(client.run("GET secret").error(), NOAUTH);
+        assert_eq!(client.run("AUTH admin p"), Reply::ok());
+    }
+}
+
+#[test]
+fn without_a_cluster_secret_peers_must_know_requirepass() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = ["first", "stranger", "second"].map(|name| Node::new(dir.path(), name));
+    let seed = seeds(&nodes[..1]);
+    nodes[0].start(&["--requirepass", "p"]);
+    nodes[0].client_soon();
+    nodes[1].start(&["--seeds", &seed]);
+    nodes[1].wait_for_log("the peer does not know our cluster secret");
+    assert!(nodes[1].client_before_ready().run("GET k").error().starts_with("UNAVAILABLE"));
+    nodes[2].start(&["--seeds", &seed, "--requirepass", "p"]);
+    assert_eq!(nodes[2].client_soon().run("GET k").error(), NOAUTH);
+}
+
+#[test]
+fn without_any_secret_a_peer_of_another_unix_user_is_rejected_once_clients_are_restricted() {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("only root can start a process of another user: nothing to test");
+        return;
+    }
+    let cluster = Cluster::start(1);
+    lock_down(&mut cluster.client(0));
+    const NOBODY: u32 = 65_534;
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::chown(dir.path(), Some(NOBODY), None).unwrap();
+    // That user may not be able to reach the build directory.
+    let program = dir.path().join("gyre");
+    assert!(
+        std::process::Command::new("cp")
+            .arg(crate::support::node::gyre().get_program())
+            .arg(&program)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let mut command = std::process::Command::new(program);
+    command
+        .uid(NOBODY)
+        .args(["server", "--seeds", &seeds(&cluster.nodes), "--dir"])
+        .arg(dir.path().join("data"));
+    command.args(["--port", &ports::free().to_string(), "--peer-port", &ports::free().to_string()]);
+    command
+        .args(["--bind", "127.0.0.1", "--http-port", "0", "--memory", "64mb"])
+        .stderr(std::process::Stdio::null());
+    let mut stranger = command.spawn().unwrap();
+    let rejected = std::panic::catch_unwind(|| cluster.nodes[0].wait_for_log("runs as another Unix user"));
+    stranger.kill().unwrap();
+    stranger.wait().unwrap();
+    rejected.unwrap();
+}
+
+#[test]
+fn a_user_that_is_created_again_does_not_inherit_connections() {
+    let cluster = Cluster::start(3);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >one ~* &* +@all");
+    let mut old = cluster.clients();
+    old.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
+    assert_eq!(admin.run("ACL SETUSER app reset on >one ~* &* +@all"), Reply::ok());
+    old.iter_mut().for_each(|client| assert_eq!(client.run("GET k"), Reply::Null, "reset is no deletion"));
+    admin.run("MULTI");
+    admin.run("ACL DELUSER app");
+    admin.run("ACL SETUSER app on >two ~* &* +@all");
+    assert_eq!(admin.run("EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::ok()]));
+    old.iter_mut().for_each(|client| assert!(client.try_run("GET k").is_err()));
+    assert!(cluster.client(1).run("AUTH app one").error().starts_with("WRONGPASS"));
+}
+
+#[test]
+fn an_acl_change_in_a_transaction_needs_a_majority() {
+    let mut cluster = Cluster::start(3);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >p +ping");
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    cluster.wait_noticed(&[1, 2]);
+    assert_eq!(admin.run("CONSISTENCY ONE"), Reply::ok());
+    eventually_equals("a write at ONE succeeds", &Reply::ok(), || admin.run("SET k v"));
+    for change in ["ACL DELUSER app", "ACL SETUSER other on nopass +@all"] {
+        admin.run("MULTI");
+        admin.run("SET k w");
+        admin.run(change);
+        assert!(admin.run("EXEC").error().starts_with("UNAVAILABLE"), "{change}");
+    }
+    assert_eq!(admin.run("GET k"), Reply::bulk("v"));
+}
