@@ -3,14 +3,14 @@
 
 use std::time::Instant;
 
-use gyre_protocol::Reply;
+use gyre_protocol::{MemoryBudget, Reply};
 use gyre_scripting::{Call, Code, Input, Interpreter, Source, Step};
 
 const RUNS: u32 = 200_000;
 
 fn main() {
     let began = Instant::now();
-    let mut interpreter = Interpreter::new("7.4.0").unwrap();
+    let mut interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
     println!("{:>8.1} us  a new interpreter", began.elapsed().as_secs_f64() * 1e6);
     for (name, text) in [
         ("nothing", "return 1"),

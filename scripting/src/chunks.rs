@@ -9,10 +9,13 @@ use crate::source::Sha;
 const CHUNKS_MAX: usize = 1000;
 const TEXTS_BYTES_MAX: usize = 4 << 20;
 
+/// The digest of a text, and whether it was compiled as a library. The same text is another chunk as a script.
+pub(crate) type Key = (Sha, bool);
+
 /// Where the compiled scripts are in a table of Lua's. The one that was used least recently goes first.
 #[derive(Default)]
 pub(crate) struct Chunks {
-    by_sha: RefCell<HashMap<Sha, Chunk>>,
+    by_sha: RefCell<HashMap<Key, Chunk>>,
     text_bytes: Cell<usize>,
     uses: Cell<u64>,
 }
@@ -26,7 +29,7 @@ struct Chunk {
 
 impl Chunks {
     /// The place of a script.
-    pub(crate) fn get(&self, sha: Sha) -> Option<u64> {
+    pub(crate) fn get(&self, sha: Key) -> Option<u64> {
         let mut by_sha = self.by_sha.borrow_mut();
         let chunk = by_sha.get_mut(&sha)?;
         chunk.used = self.next_use();
@@ -34,7 +37,7 @@ impl Chunks {
     }
 
     /// Gives a script a place, and tells the places that are free now. `None` if its text is too long to be kept.
-    pub(crate) fn insert(&self, sha: Sha, text_bytes: usize) -> Option<(u64, Vec<u64>)> {
+    pub(crate) fn insert(&self, sha: Key, text_bytes: usize) -> Option<(u64, Vec<u64>)> {
         if text_bytes > TEXTS_BYTES_MAX / 4 {
             return None;
         }
@@ -53,6 +56,12 @@ impl Chunks {
         Some((place, freed))
     }
 
+    /// Forgets all scripts.
+    pub(crate) fn clear(&self) {
+        self.by_sha.take();
+        self.text_bytes.set(0);
+    }
+
     fn next_use(&self) -> u64 {
         self.uses.set(self.uses.get() + 1);
         self.uses.get()
@@ -67,7 +76,7 @@ mod tests {
     #[test]
     fn the_script_used_least_recently_makes_room() {
         let chunks = Chunks::default();
-        let sha = |number: usize| Sha::of(&number.to_le_bytes());
+        let sha = |number: usize| (Sha::of(&number.to_le_bytes()), false);
         let places: Vec<u64> =
             (0..CHUNKS_MAX).map(|number| chunks.insert(sha(number), 10).unwrap().0).collect();
         assert_eq!(chunks.get(sha(0)), Some(places[0]));
@@ -82,7 +91,7 @@ mod tests {
     #[test]
     fn long_scripts_take_the_room_of_many() {
         let chunks = Chunks::default();
-        let sha = |number: usize| Sha::of(&number.to_le_bytes());
+        let sha = |number: usize| (Sha::of(&number.to_le_bytes()), false);
         assert_eq!(chunks.insert(sha(0), TEXTS_BYTES_MAX), None);
         for number in 0..5 {
             chunks.insert(sha(number), TEXTS_BYTES_MAX / 4).unwrap();

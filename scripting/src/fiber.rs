@@ -1,24 +1,32 @@
 //! What happens on an interpreter's own stack: Lua starts, runs one script after the other, and ends.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use corosensei::Yielder;
-use gyre_protocol::Reply;
+use gyre_protocol::{MemoryBudget, Reply};
 use mlua::chunk::ChunkMode;
-use mlua::{Function as LuaFunction, Lua, LuaOptions, StdLib, Table, Value};
+use mlua::{Function as LuaFunction, Lua, LuaOptions, LuaString, StdLib, Table, Value};
 
 use crate::chunks::Chunks;
 use crate::host;
-use crate::interpreter::{Call, Code, Function, Log, MEMORY_BYTES_MAX};
-use crate::native::{lossy, short, text_of};
-use crate::run::{Run, watch};
+use crate::interpreter::{Call, Code, Function, Log};
+use crate::memory::Lease;
+use crate::meter::{Meter, Work};
+use crate::native::{Failure, message_of, short};
+use crate::run::Run;
 use crate::shebang::{self, Flags};
-use crate::source::{Sha, Source, TEXT_BYTES_MAX};
+use crate::source::{Source, TEXT_BYTES_MAX};
+use crate::to_lua::VALUE_BYTES;
 
-/// Above this, garbage is collected when a script has ended, so that it does not fill the memory of the next.
-const GARBAGE_BYTES_MAX: usize = 32 << 20;
-/// What may be in use after that. More is not the scripts' garbage.
-const LASTING_BYTES_MAX: usize = 96 << 20;
+/// The largest heap of an idle interpreter. Above it, garbage is collected when a script has ended.
+const IDLE_BYTES_MAX: usize = 4 << 20;
+/// An interpreter whose heap is larger after that collection is discarded, together with its compiled scripts.
+const LASTING_BYTES_MAX: usize = 3 << 20;
+/// The heap that is reserved for a script before it starts, in addition to what the interpreter holds.
+const INITIAL_BYTES: usize = 128 << 10;
+/// The total size of the names and descriptions of a library's functions, which the server keeps.
+const FUNCTIONS_BYTES_MAX: usize = 4 << 20;
 
 /// The names of chunks, as errors tell them.
 pub(crate) const SCRIPT: &str = "@user_script";
@@ -65,26 +73,28 @@ impl Finished {
 }
 
 /// Runs scripts until it is told to end. Panics stop here, and end the interpreter.
-pub(crate) fn live(yielder: &Yielder<Given, Taken>, version: &str) {
-    let served = catch_unwind(AssertUnwindSafe(|| serve(yielder, version)));
+pub(crate) fn live(yielder: &Yielder<Given, Taken>, version: &str, budget: &Arc<MemoryBudget>) {
+    let served = catch_unwind(AssertUnwindSafe(|| serve(yielder, version, budget)));
     if let Ok(Err(error)) = served {
         yielder.suspend(Taken::Done(Box::new(Finished::error(error.to_string()))));
     }
 }
 
-fn serve(yielder: &Yielder<Given, Taken>, version: &str) -> mlua::Result<()> {
+fn serve(yielder: &Yielder<Given, Taken>, version: &str, budget: &Arc<MemoryBudget>) -> mlua::Result<()> {
     let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-    let run = Run::new(yielder);
-    lua.scope(|scope| {
-        run.allow_pauses(&lua, scope, yielder)?;
-        let host = host::functions(&lua, scope, &run, version)?;
-        let machine = Machine::new(&lua, &run, &host)?;
-        let mut given = yielder.suspend(Taken::Ready);
-        while let Given::Call(call) = given {
-            let finished = machine.run(&call);
-            given = yielder.suspend(Taken::Done(Box::new(finished)));
-        }
-        Ok(())
+    Meter::install(&lua, yielder, budget, |meter| {
+        let run = Run::new(&lua, meter)?;
+        lua.scope(|scope| {
+            let host = host::functions(&lua, scope, &run, version)?;
+            let machine = Machine::new(&lua, &run, &host)?;
+            let mut given = meter.suspend(Taken::Ready);
+            while let Given::Call(call) = given {
+                let finished = machine.run(&call);
+                drop(call);
+                given = meter.suspend(Taken::Done(Box::new(finished)));
+            }
+            Ok(())
+        })
     })
 }
 
@@ -104,6 +114,12 @@ impl From<mlua::Error> for Trouble {
     }
 }
 
+impl From<Failure> for Trouble {
+    fn from(failure: Failure) -> Self {
+        Self::Told(format!("ERR {failure}"))
+    }
+}
+
 /// Lua with the sandbox in it.
 struct Machine<'a> {
     lua: &'a Lua,
@@ -114,69 +130,83 @@ struct Machine<'a> {
     run_script: LuaFunction,
     load_library: LuaFunction,
     run_function: LuaFunction,
+    /// Drops the references to the last script's values.
+    reset: LuaFunction,
+    /// The environment of libraries.
+    library_globals: Table,
 }
 
 impl<'a> Machine<'a> {
     fn new(lua: &'a Lua, run: &'a Run<'a>, host: &Table) -> mlua::Result<Self> {
-        // The parser of Lua 5.1 does not keep the name of what it parses (CVE-2025-49844). So somebody else does.
-        for name in [SCRIPT, FUNCTION] {
-            lua.set_named_registry_value(name, lua.create_string(name)?)?;
-        }
         let own = |name: &str, text: &str| {
             lua.load(text).set_name(format!("={name}")).set_mode(ChunkMode::Text).into_function()
         };
-        let strings: Table = own("strings", include_str!("lua/strings.lua"))?.call(host)?;
-        let (face, run_script, load_library, run_function): (Table, _, _, _) =
-            own("sandbox", include_str!("lua/sandbox.lua"))?.call((host, strings))?;
+        own("strings", include_str!("lua/strings.lua"))?.call::<()>(host)?;
+        let sandbox: Table = own("sandbox", include_str!("lua/sandbox.lua"))?.call(host)?;
         // What is compiled from here on has this for its globals.
-        lua.set_globals(face)?;
-        let (chunks, compiled) = (Chunks::default(), lua.create_table()?);
-        Ok(Self { lua, run, chunks, compiled, run_script, load_library, run_function })
+        lua.set_globals(sandbox.raw_get("globals")?)?;
+        Ok(Self {
+            lua,
+            run,
+            chunks: Chunks::default(),
+            compiled: lua.create_table()?,
+            run_script: sandbox.raw_get("run_script")?,
+            load_library: sandbox.raw_get("load_library")?,
+            run_function: sandbox.raw_get("run_function")?,
+            reset: sandbox.raw_get("reset")?,
+            library_globals: sandbox.raw_get("library_globals")?,
+        })
     }
 
     fn run(&self, call: &Call) -> Finished {
-        let mut functions = Vec::new();
+        let (mut functions, mut lease) = (Vec::new(), Lease::default());
         self.run.begin(call);
-        let outcome = self.begin(call, &mut functions);
+        let outcome = self.execute(call, &mut functions, &mut lease);
         let name = || match &call.code {
             Code::Script(source) | Code::Check(source) => source.sha().to_string(),
             Code::Library(_) => String::new(),
             Code::Function { name, .. } => name.clone(),
         };
-        let result = match (self.run.stopped(), outcome) {
-            (Some(text), _) | (None, Err(Trouble::Told(text))) => Err(text),
-            (None, Ok(reply)) => Ok(reply),
-            (None, Err(Trouble::Raised(problem))) => Err(Self::told(&problem, &name())),
-            (None, Err(Trouble::Lua(error))) => {
-                Err(format!("ERR Error running script {}, {}", name(), short(&error)))
-            }
-        };
-        let is_usable = self.is_usable(&result);
+        let result = outcome.map_err(|trouble| match trouble {
+            Trouble::Told(text) => text,
+            Trouble::Raised(problem) => Self::told(&problem, &name()),
+            Trouble::Lua(error) => format!("ERR Error running script {}, {}", name(), short(&error)),
+        });
+        // Before the meter ends, so that freeing a large heap pauses, and its memory stays reserved until then.
+        let is_usable = self.tidy() && !self.run.meter.is_out_of_memory();
+        let result = self.run.meter.end().map_or(result, Err);
         Finished { result, functions, logs: self.run.take_logs(), is_usable }
     }
 
-    /// Compiles and runs.
-    fn begin(&self, call: &Call, functions: &mut Vec<Function>) -> Result<Reply, Trouble> {
-        // Without a limit `mlua` need not guard every single allocation.
-        self.lua.set_memory_limit(0)?;
+    /// Compiles and runs. `lease` pays for the result.
+    fn execute(
+        &self,
+        call: &Call,
+        functions: &mut Vec<Function>,
+        lease: &mut Lease,
+    ) -> Result<Reply, Trouble> {
+        let meter = self.run.meter;
+        if meter.try_reserve_heap(INITIAL_BYTES).is_err() {
+            // The budget is exhausted. Without what earlier scripts have left, a small script needs none of it.
+            self.chunks.clear();
+            self.compiled.clear()?;
+            self.collect()?;
+        }
         let code = match &call.code {
-            Code::Script(source) | Code::Check(source) => self.script(source),
-            Code::Library(source) | Code::Function { library: source, .. } => self.library(source),
+            Code::Script(source) | Code::Check(source) => self.compiled(source, false)?,
+            Code::Library(source) | Code::Function { library: source, .. } => self.compiled(source, true)?,
         };
-        let code = code.map_err(Trouble::Told)?;
         if let Code::Check(_) = &call.code {
             return Ok(Reply::Ok);
         }
-        let keys = self.texts(&call.keys)?;
-        let arguments = self.texts(&call.arguments)?;
-        watch(self.lua)?;
-        self.lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-        let (is_done, value): (bool, Value) = match &call.code {
-            Code::Library(_) => self.load_library.call(code)?,
-            Code::Function { name, .. } => self.run_function.call((code, name.as_str(), keys, arguments))?,
-            Code::Script(_) | Code::Check(_) => self.run_script.call((code, keys, arguments))?,
-        };
-        self.lua.set_memory_limit(0)?;
+        let bytes = call.keys.iter().chain(&call.arguments).map(|text| VALUE_BYTES + text.len()).sum();
+        let (keys, arguments) =
+            meter.prepaid(bytes, || Ok((self.texts(&call.keys)?, self.texts(&call.arguments)?)))?;
+        let (is_done, value): (bool, Value) = meter.protected(|| match &call.code {
+            Code::Library(_) => self.load_library.call(code),
+            Code::Function { name, .. } => self.run_function.call((code, name.as_str(), keys, arguments)),
+            Code::Script(_) | Code::Check(_) => self.run_script.call((code, keys, arguments)),
+        })?;
         if !is_done {
             return Err(Trouble::Raised(value));
         }
@@ -187,53 +217,40 @@ impl<'a> Machine<'a> {
                 false => Ok(Reply::Ok),
             };
         }
-        let names = self.run.names(self.lua)?;
-        names
-            .reply(self.lua, value, self.run.resp())
-            .map_err(|failure| Trouble::Told(format!("ERR {failure}")))
+        Ok(self.run.names.reply(value, self.run.resp(), lease)?)
     }
 
-    /// The script, compiled now or before; or the text of an error reply.
-    fn script(&self, source: &Source) -> Result<LuaFunction, String> {
-        if let Some(function) = self.known(source.sha()) {
-            return Ok(function);
+    /// The script or library, compiled now or before.
+    fn compiled(&self, source: &Source, is_library: bool) -> Result<LuaFunction, Trouble> {
+        let key = (source.sha(), is_library);
+        if let Some(place) = self.chunks.get(key) {
+            return Ok(self.compiled.raw_get(place)?);
         }
-        let script = shebang::script(source.text()).map_err(|text| format!("ERR {text}"))?;
-        let function = compile(self.lua, SCRIPT, script.code)
-            .map_err(|text| format!("ERR Error compiling script (new function): {text}"))?;
-        self.keep(source, function)
-    }
-
-    fn library(&self, source: &Source) -> Result<LuaFunction, String> {
-        if let Some(function) = self.known(source.sha()) {
-            return Ok(function);
-        }
-        let library = shebang::library(source.text()).map_err(|text| format!("ERR {text}"))?;
-        let function = compile(self.lua, FUNCTION, library.code)
-            .map_err(|text| format!("ERR Error compiling function: {text}"))?;
-        self.keep(source, function)
-    }
-
-    fn known(&self, sha: Sha) -> Option<LuaFunction> {
-        self.compiled.raw_get(self.chunks.get(sha)?).ok()
-    }
-
-    fn keep(&self, source: &Source, function: LuaFunction) -> Result<LuaFunction, String> {
-        let keep = || {
-            if let Some((place, freed)) = self.chunks.insert(source.sha(), source.text().len()) {
-                freed.into_iter().try_for_each(|place| self.compiled.raw_set(place, Value::Nil))?;
-                self.compiled.raw_set(place, &function)?;
+        let (name, what, code) = match is_library {
+            true => (FUNCTION, "function", shebang::library(source.text()).map(|library| library.code)),
+            false => {
+                (SCRIPT, "script (new function)", shebang::script(source.text()).map(|script| script.code))
             }
-            Ok(())
         };
-        keep().map_err(|error: mlua::Error| format!("ERR {}", short(&error)))?;
+        let code = code.map_err(|text| Trouble::Told(format!("ERR {text}")))?;
+        let function = self.run.meter.protected(|| compile(self.lua, name, code));
+        let function =
+            function.map_err(|text| Trouble::Told(format!("ERR Error compiling {what}: {text}")))?;
+        if is_library {
+            function.set_environment(self.library_globals.clone())?;
+        }
+        if let Some((place, freed)) = self.chunks.insert(key, source.text().len()) {
+            freed.into_iter().try_for_each(|place| self.compiled.raw_set(place, Value::Nil))?;
+            self.compiled.raw_set(place, &function)?;
+        }
         Ok(function)
     }
 
-    fn texts(&self, texts: &[Vec<u8>]) -> mlua::Result<Table> {
+    fn texts(&self, texts: &[Vec<u8>]) -> Result<Table, Failure> {
         let table = self.lua.create_table_with_capacity(texts.len(), 0)?;
-        for text in texts {
-            table.raw_push(self.lua.create_string(text)?)?;
+        for (index, text) in texts.iter().enumerate() {
+            Work::new().add(10)?;
+            table.raw_set(index + 1, self.lua.create_string(text)?)?;
         }
         Ok(table)
     }
@@ -241,15 +258,14 @@ impl<'a> Machine<'a> {
     /// The reply for an error that the script has raised: `problem` is what the sandbox has made of it.
     fn told(problem: &Value, name: &str) -> String {
         let Value::Table(problem) = problem else {
-            let text = lossy(&text_of(problem).unwrap_or_else(|| b"execution failure".to_vec()));
+            let text = message_of(problem).unwrap_or_else(|| "execution failure".to_string());
             return match name.is_empty() {
                 true => format!("ERR Error registering functions: ERR {text}"),
                 false => format!("ERR Error running script {name}, {text}"),
             };
         };
-        let field = |field: &str| {
-            problem.get::<Value>(field).ok().and_then(|value| text_of(&value)).map(|text| lossy(&text))
-        };
+        // Raw, because a metamethod would run the script's code outside of its limits.
+        let field = |field: &str| problem.raw_get::<Value>(field).ok().and_then(|value| message_of(&value));
         let text = field("err").unwrap_or_else(|| "ERR unknown error".to_string());
         match (field("source"), field("line")) {
             _ if name.is_empty() => format!("ERR Error registering functions: {text}"),
@@ -258,17 +274,22 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Tidies up. An interpreter that has run out of memory, or in which much is left, is not used again.
-    fn is_usable(&self, result: &Result<Reply, String>) -> bool {
-        if result.as_ref().is_err_and(|text| text.contains("not enough memory")) {
-            return false;
+    /// Frees what the script has left, if that is much. Returns whether the interpreter is small enough to be kept.
+    fn tidy(&self) -> bool {
+        self.lua.used_memory() <= IDLE_BYTES_MAX
+            || self.collect().is_ok() && self.lua.used_memory() <= LASTING_BYTES_MAX
+    }
+
+    /// Collects garbage until the heap stops shrinking: each cycle only halves Lua's string table and scratch buffer.
+    fn collect(&self) -> mlua::Result<()> {
+        self.reset.call::<()>(())?;
+        loop {
+            let before = self.lua.used_memory();
+            self.lua.gc_collect()?;
+            if self.lua.used_memory() >= before - before / 8 {
+                return Ok(());
+            }
         }
-        if self.lua.used_memory() < GARBAGE_BYTES_MAX {
-            return true;
-        }
-        self.lua.set_memory_limit(0).is_ok()
-            && self.lua.gc_collect().is_ok()
-            && self.lua.used_memory() < LASTING_BYTES_MAX
     }
 }
 
@@ -280,19 +301,29 @@ pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaF
     if code.first() == Some(&0x1b) {
         return Err("attempt to load a binary chunk".to_string());
     }
+    // The lexer does not count whitespace and comments.
+    Work::new().charge(code.len());
     lua.load(code).set_name(name).set_mode(ChunkMode::Text).into_function().map_err(|error| short(&error))
 }
 
-fn registered_functions(registered: &Table) -> mlua::Result<Vec<Function>> {
-    let mut functions = Vec::new();
-    for pair in registered.pairs::<Value, Table>() {
-        let (_, function) = pair?;
-        let flags: Vec<String> = function.raw_get("flags")?;
-        let description: Option<mlua::LuaString> = function.raw_get("description")?;
+fn registered_functions(registered: &Table) -> Result<Vec<Function>, Failure> {
+    let (mut functions, mut bytes) = (Vec::new(), 0);
+    for pair in registered.pairs::<LuaString, Table>() {
+        Work::new().add(200)?;
+        let (name, function) = pair?;
+        let description: Option<LuaString> = function.raw_get("description")?;
+        bytes += size_of::<Function>() + name.as_bytes().len();
+        bytes += description.as_ref().map_or(0, |text| text.as_bytes().len());
+        if bytes > FUNCTIONS_BYTES_MAX {
+            return Err(Failure::new(format!(
+                "the names and descriptions of a library's functions may take {FUNCTIONS_BYTES_MAX} bytes; split the library"
+            )));
+        }
+        let flags: Table = function.raw_get("flags")?;
         functions.push(Function {
-            name: function.raw_get("name")?,
-            description: description.map(|text| lossy(&text.as_bytes())),
-            flags: flags.iter().filter_map(|name| Flags::named(name)).collect(),
+            name: name.to_string_lossy(),
+            description: description.map(|text| text.to_string_lossy()),
+            flags: flags.pairs::<String, bool>().filter_map(|pair| Flags::named(&pair.ok()?.0)).collect(),
         });
     }
     functions.sort_by(|one, other| one.name.cmp(&other.name));

@@ -1,32 +1,33 @@
 //! What a script returns, as a reply.
 
 use gyre_protocol::{Reply, Resp};
-use mlua::{Lua, Table, Value};
+use mlua::{Table, Value};
 
-use crate::native::{Failure, lossy};
+use crate::memory::Lease;
+use crate::meter::Work;
+use crate::native::{Failure, MESSAGE_BYTES_MAX, lossy};
 use crate::number;
-use crate::run::Work;
 use crate::to_lua::Names;
 
 /// How deep a reply may nest. Redis's limit is Lua's stack, and the reply at that place is the same.
 const LEVELS_MAX: usize = 1000;
 /// What one reply may have altogether: a table may stand in itself many times.
 const ITEMS_MAX: usize = 4 << 20;
-const BYTES_MAX: usize = 512 << 20;
 
 struct Builder<'a> {
     names: &'a Names,
     resp: Resp,
     levels: usize,
     items: usize,
-    bytes: usize,
-    work: Work<'a>,
+    lease: &'a mut Lease,
+    work: Work,
 }
 
 impl Names {
     /// The reply for `value`, with RESP `resp` chosen by the script.
-    pub(crate) fn reply(&self, lua: &Lua, value: Value, resp: Resp) -> Result<Reply, Failure> {
-        Builder { names: self, resp, levels: 0, items: 0, bytes: 0, work: Work::new(lua) }.reply(value)
+    /// `lease` pays for its memory.
+    pub(crate) fn reply(&self, value: Value, resp: Resp, lease: &mut Lease) -> Result<Reply, Failure> {
+        Builder { names: self, resp, levels: 0, items: 0, lease, work: Work::new() }.reply(value)
     }
 }
 
@@ -34,14 +35,11 @@ impl Builder<'_> {
     fn reply(&mut self, value: Value) -> Result<Reply, Failure> {
         self.items += 1;
         self.work.add(20)?;
-        if self.items > ITEMS_MAX || self.bytes > BYTES_MAX {
+        if self.items > ITEMS_MAX {
             return Err(Failure::new("the reply of the script is too large"));
         }
         match value {
-            Value::String(text) => {
-                self.bytes += text.as_bytes().len();
-                Ok(Reply::Bulk(text.as_bytes().to_vec()))
-            }
+            Value::String(text) => Ok(Reply::Bulk(self.lease.copy(&text.as_bytes())?)),
             Value::Boolean(value) if self.resp == Resp::Three => Ok(Reply::Boolean(value)),
             Value::Boolean(true) => Ok(Reply::Integer(1)),
             Value::Integer(number) => Ok(Reply::Integer(number)),
@@ -60,33 +58,33 @@ impl Builder<'_> {
     fn table(&mut self, table: &Table) -> Result<Reply, Failure> {
         let names = self.names;
         if let Value::String(text) = table.raw_get(&names.err)? {
-            return Ok(Reply::error(lossy(&text.as_bytes())));
+            return Ok(Reply::error(self.message(&text.as_bytes())?));
         }
         if let Value::String(text) = table.raw_get(&names.ok)? {
             return Ok(match &*text.as_bytes() {
                 b"OK" => Reply::Ok,
-                text => Reply::simple(one_line(text)),
+                text => Reply::simple(self.one_line(text)?),
             });
         }
         if let Value::Number(number) = as_number(table.raw_get(&names.double)?) {
             return Ok(Reply::Double(number));
         }
         if let Value::String(digits) = table.raw_get(&names.big_number)? {
-            return Ok(Reply::BigNumber(one_line(&digits.as_bytes())));
+            return Ok(Reply::BigNumber(self.one_line(&digits.as_bytes())?));
         }
         if let Value::Table(verbatim) = table.raw_get(&names.verbatim_string)?
             && let Value::String(format) = verbatim.raw_get(&names.format)?
             && let Value::String(text) = verbatim.raw_get(&names.string)?
         {
-            self.bytes += text.as_bytes().len();
             let mut letters = [b' '; 3];
             letters.iter_mut().zip(&*format.as_bytes()).for_each(|(letter, given)| *letter = *given);
-            return Ok(Reply::Verbatim { format: letters, text: text.as_bytes().to_vec() });
+            return Ok(Reply::Verbatim { format: letters, text: self.lease.copy(&text.as_bytes())? });
         }
         if let Value::Table(map) = table.raw_get(&names.map)? {
             let mut pairs = Vec::new();
             for pair in map.pairs::<Value, Value>() {
                 let (key, value) = pair?;
+                self.lease.reserve(&mut pairs, 1)?;
                 pairs.push((self.reply(key)?, self.reply(value)?));
             }
             return Ok(Reply::Map(pairs));
@@ -94,6 +92,7 @@ impl Builder<'_> {
         if let Value::Table(set) = table.raw_get(&names.set)? {
             let mut items = Vec::new();
             for pair in set.pairs::<Value, Value>() {
+                self.lease.reserve(&mut items, 1)?;
                 items.push(self.reply(pair?.0)?);
             }
             return Ok(Reply::Set(items));
@@ -102,9 +101,29 @@ impl Builder<'_> {
         loop {
             match table.raw_get(items.len() + 1)? {
                 Value::Nil => return Ok(Reply::Array(items)),
-                item => items.push(self.reply(item)?),
+                item => {
+                    self.lease.reserve(&mut items, 1)?;
+                    items.push(self.reply(item)?);
+                }
             }
         }
+    }
+
+    fn message(&mut self, bytes: &[u8]) -> Result<String, Failure> {
+        let text = lossy(bytes);
+        self.lease.grow(text.capacity())?;
+        Ok(text)
+    }
+
+    fn one_line(&mut self, bytes: &[u8]) -> Result<String, Failure> {
+        if bytes.len() > MESSAGE_BYTES_MAX {
+            return Err(Failure::new(format!(
+                "a status reply or big number may have {MESSAGE_BYTES_MAX} bytes; return a string instead"
+            )));
+        }
+        let line = lossy(bytes).replace(['\r', '\n'], " ");
+        self.lease.grow(line.capacity())?;
+        Ok(line)
     }
 }
 
@@ -113,8 +132,4 @@ fn as_number(value: Value) -> Value {
         Value::Integer(number) => Value::Number(number::from_integer(number)),
         other => other,
     }
-}
-
-fn one_line(text: &[u8]) -> String {
-    lossy(text).replace(['\r', '\n'], " ")
 }

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use mlua::{Lua, LuaString, Scope, Table, Value};
+use mlua::{Lua, LuaString, Scope, Table};
 
 use crate::fiber::compile;
-use crate::interpreter::MEMORY_BYTES_MAX;
-use crate::native::{Arguments, Failure, add, lossy, place, problem};
+use crate::memory::Buffer;
+use crate::meter::{SLICE_BYTES, Work};
+use crate::native::{Arguments, Failure, add, lossy, place};
 use crate::run::Run;
 use crate::shebang::Flags;
 use crate::source::TEXT_BYTES_MAX;
@@ -21,7 +22,6 @@ pub(crate) fn functions<'scope, 'env>(
 ) -> mlua::Result<Table> {
     let host = lua.create_table()?;
     host.raw_set("TEXT_BYTES_MAX", TEXT_BYTES_MAX)?;
-    host.raw_set("MEMORY_BYTES_MAX", MEMORY_BYTES_MAX)?;
     host.raw_set("redis", redis::library(lua, scope, run, version)?)?;
     host.raw_set("math", redis::math(lua, scope, run)?)?;
     host.raw_set("bit", bit::library(lua)?)?;
@@ -30,12 +30,9 @@ pub(crate) fn functions<'scope, 'env>(
     host.raw_set("cmsgpack", msgpack::library(lua)?)?;
     host.raw_set("new_cjson", lua.create_function(|lua, ()| json::library(lua, &Rc::default()))?)?;
 
-    host.raw_set("is_stopped", scope.create_function(|_, ()| Ok(run.stopped().is_some()))?)?;
     host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock()))?)?;
-    let problem = |lua: &Lua, error: Value| problem(lua, &*run.names(lua)?, error);
-    host.raw_set("problem", scope.create_function(problem)?)?;
     host.raw_set("place", lua.create_function(|lua, ()| Ok(place(lua).unzip()))?)?;
-    let is_flag = |_: &Lua, name: LuaString| Ok(Flags::named(&name.to_string_lossy()).is_some());
+    let is_flag = |_: &Lua, name: LuaString| Ok(Flags::named(&lossy(&name.as_bytes())).is_some());
     host.raw_set("is_flag", lua.create_function(is_flag)?)?;
     let compile = |lua: &Lua, code: LuaString| {
         Ok(match compile(lua, run.chunk_name(), &code.as_bytes()) {
@@ -49,10 +46,7 @@ pub(crate) fn functions<'scope, 'env>(
     add(lua, &host, "search", pattern::next)?;
     add(lua, &host, "gsub", pattern::substitute)?;
     add(lua, &host, "rep", repeat)?;
-    let raise = |lua: &Lua, text: LuaString| -> mlua::Result<()> {
-        Err(Failure::new(lossy(&text.as_bytes())).raised(lua))
-    };
-    host.raw_set("raise", lua.create_function(raise)?)?;
+    add(lua, &host, "raise", |given| Err::<(), _>(Failure::new(lossy(&given.text(1)?.as_bytes()))))?;
     Ok(host)
 }
 
@@ -60,8 +54,17 @@ pub(crate) fn functions<'scope, 'env>(
 fn repeat(given: &Arguments<'_>) -> Result<LuaString, Failure> {
     let (text, count) = (given.text(1)?, usize::try_from(given.integer(2)?).unwrap_or(0));
     let text = text.as_bytes();
-    if text.len().saturating_mul(count) > MEMORY_BYTES_MAX {
-        return Err(Failure::new("not enough memory"));
+    let length = text.len().saturating_mul(count);
+    let mut buffer = Buffer::default();
+    let bytes = buffer.spare(length)?;
+    // A short string is copied in blocks of many repetitions.
+    let block = text.repeat(count.min(SLICE_BYTES.checked_div(text.len()).unwrap_or(0)));
+    let block = if block.is_empty() { &*text } else { &block };
+    while bytes.len() < length {
+        let missing = length - bytes.len();
+        let slice = block.get(..missing).unwrap_or(block);
+        bytes.extend_from_slice(slice);
+        Work::new().add_bytes(slice.len())?;
     }
-    Ok(given.lua.create_string(text.repeat(if text.is_empty() { 0 } else { count }))?)
+    Ok(given.lua.create_string(&*buffer)?)
 }

@@ -3,16 +3,14 @@
 use std::fmt;
 use std::io;
 use std::mem;
+use std::sync::Arc;
 
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
-use gyre_protocol::Reply;
+use gyre_protocol::{MemoryBudget, Reply};
 
 use crate::fiber::{self, Finished, Given, Taken};
 use crate::source::Source;
-
-/// What one script may use, in bytes.
-pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
 /// The stack of an interpreter. Lua nests 200 calls of functions in C at most, and the greediest of them (`string.gsub`)
 /// takes 9 KiB. Only what is touched is memory.
@@ -68,7 +66,8 @@ pub enum Input {
     GoOn,
     /// After [`Step::Call`].
     Reply(Reply),
-    /// Ends the script with this error, whatever it does. The next step is [`Step::Done`].
+    /// Ends the script with this error, whatever it does. The script runs no further instruction and calls no command.
+    /// The next step is [`Step::Done`], unless a large heap must be freed first: that takes more [`Step::Pause`]s.
     Stop(String),
 }
 
@@ -138,10 +137,13 @@ pub struct Interpreter {
 
 impl Interpreter {
     /// An interpreter whose scripts see `version` as `redis.REDIS_VERSION`.
-    pub fn new(version: &str) -> Result<Self, StartError> {
+    ///
+    /// A running script draws its memory from `budget`, except for the first 512 KiB, and ends with an error if the
+    /// budget is exhausted. An idle interpreter draws nothing, and its heap is at most 4 MiB.
+    pub fn new(version: &str, budget: &Arc<MemoryBudget>) -> Result<Self, StartError> {
         let stack = DefaultStack::new(STACK_BYTES).map_err(StartError::Stack)?;
-        let version = version.to_string();
-        let fiber = Coroutine::with_stack(stack, move |yielder, _| fiber::live(yielder, &version));
+        let (version, budget) = (version.to_string(), Arc::clone(budget));
+        let fiber = Coroutine::with_stack(stack, move |yielder, _| fiber::live(yielder, &version, &budget));
         let mut interpreter = Self { fiber };
         match interpreter.resume(Given::GoOn) {
             Taken::Ready => Ok(interpreter),
@@ -182,7 +184,8 @@ impl Drop for Interpreter {
     }
 }
 
-/// A script that has not ended yet. May be dropped at any time.
+/// A script that has not ended yet. May be dropped at any time, but that frees its heap without a pause, which takes
+/// up to half a second. [`Input::Stop`] does not block.
 #[derive(Debug)]
 pub struct Running(State);
 

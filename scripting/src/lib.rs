@@ -5,10 +5,10 @@
 //! drives it is a loop around [`Running::resume`]. Nothing here waits, and nothing knows what a command does.
 //!
 //! ```
-//! use gyre_protocol::Reply;
+//! use gyre_protocol::{MemoryBudget, Reply};
 //! use gyre_scripting::{Call, Code, Input, Interpreter, Source, Step};
 //!
-//! let interpreter = Interpreter::new("7.4.0").unwrap();
+//! let interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
 //! let mut call = Call::new(Code::Script(Source::new(*b"return redis.call('incr', KEYS[1]) + 1")));
 //! call.keys = vec![b"counter".to_vec()];
 //! let mut running = interpreter.begin(call);
@@ -35,6 +35,8 @@ mod from_lua;
 mod host;
 mod interpreter;
 mod json;
+mod memory;
+mod meter;
 mod msgpack;
 mod native;
 mod number;
@@ -53,8 +55,8 @@ mod to_lua;
 pub mod shebang;
 
 pub use interpreter::{
-    Call, Code, Ended, Function, Input, Interpreter, Log, LogLevel, MEMORY_BYTES_MAX, Running, StartError,
-    Step,
+    Call, Code, Ended, Function, Input, Interpreter, Log, LogLevel, Running, StartError, Step,
 };
+pub use memory::MEMORY_BYTES_MAX;
 pub use redis::ACL_CHECK;
 pub use source::{Sha, Source, TEXT_BYTES_MAX, sha1hex};

@@ -2,10 +2,10 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use crate::interpreter::MEMORY_BYTES_MAX;
+use crate::memory::Buffer;
+use crate::meter::Work;
 use crate::native::{Arguments, Failure, add};
 use crate::number;
-use crate::run::Work;
 
 /// Tables deeper than this are packed as nil (`LUACMSGPACK_MAX_NESTING`).
 const PACKED_LEVELS_MAX: usize = 16;
@@ -13,6 +13,8 @@ const PACKED_LEVELS_MAX: usize = 16;
 const UNPACKED_LEVELS_MAX: usize = 2000;
 /// Results of one `unpack`: what Lua's stack holds, with some room.
 const RESULTS_MAX: usize = 7000;
+/// The longest encoding of a number or a length.
+const HEADER_BYTES_MAX: usize = 9;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
@@ -37,37 +39,34 @@ fn pack(given: &Arguments<'_>) -> Result<Value, Failure> {
     if given.len() == 0 {
         return Err(given.wrong(0, "MessagePack pack needs input."));
     }
-    let mut packed = Packer { to: Vec::new(), work: Work::new(given.lua) };
+    let mut packed = Packer { to: Buffer::default(), work: Work::new() };
     for position in 1..=given.len() {
         packed.value(given.get(position), 0)?;
     }
-    Ok(Value::String(given.lua.create_string(packed.to)?))
+    Ok(Value::String(given.lua.create_string(&*packed.to)?))
 }
 
-struct Packer<'a> {
-    to: Vec<u8>,
-    work: Work<'a>,
+struct Packer {
+    to: Buffer,
+    work: Work,
 }
 
-impl Packer<'_> {
+impl Packer {
     fn value(&mut self, value: &Value, level: usize) -> Result<(), Failure> {
         self.work.add(20)?;
-        // A table may stand in itself many times over.
-        if self.to.len() > MEMORY_BYTES_MAX {
-            return Err(Failure::new("not enough memory"));
-        }
+        let to = self.to.spare(HEADER_BYTES_MAX)?;
         match value {
             Value::String(text) => {
                 let text = text.as_bytes();
                 let kinds = [(31, 0xa0), (0xff, 0xd9), (0xffff, 0xda), (usize::MAX, 0xdb)];
-                pack_length(&mut self.to, text.len(), &kinds);
-                self.to.extend_from_slice(&text);
+                pack_length(to, text.len(), &kinds);
+                self.to.extend(&text)?;
             }
-            Value::Boolean(value) => self.to.push(if *value { 0xc3 } else { 0xc2 }),
-            Value::Integer(number) => pack_integer(&mut self.to, *number),
-            Value::Number(number) => pack_number(&mut self.to, *number),
+            Value::Boolean(value) => to.push(if *value { 0xc3 } else { 0xc2 }),
+            Value::Integer(number) => pack_integer(to, *number),
+            Value::Number(number) => pack_number(to, *number),
             Value::Table(table) if level < PACKED_LEVELS_MAX => self.table(table, level + 1)?,
-            _ => self.to.push(0xc0),
+            _ => to.push(0xc0),
         }
         Ok(())
     }
@@ -86,13 +85,21 @@ impl Packer<'_> {
             count += 1;
         }
         if is_array && i64::try_from(count) == Ok(largest) {
-            pack_length(&mut self.to, count, &[(15, 0x90), (0xffff, 0xdc), (usize::MAX, 0xdd)]);
+            pack_length(
+                self.to.spare(HEADER_BYTES_MAX)?,
+                count,
+                &[(15, 0x90), (0xffff, 0xdc), (usize::MAX, 0xdd)],
+            );
             for index in 1..=count {
                 self.value(&table.raw_get(index)?, level)?;
             }
             return Ok(());
         }
-        pack_length(&mut self.to, count, &[(15, 0x80), (0xffff, 0xde), (usize::MAX, 0xdf)]);
+        pack_length(
+            self.to.spare(HEADER_BYTES_MAX)?,
+            count,
+            &[(15, 0x80), (0xffff, 0xde), (usize::MAX, 0xdf)],
+        );
         for pair in table.pairs::<Value, Value>() {
             let (key, value) = pair?;
             self.value(&key, level)?;
@@ -169,7 +176,7 @@ fn unpack(given: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<Mult
     let rest = rest.ok_or_else(|| {
         Failure::new(format!("Start offset {offset} greater than input length {}.", text.len()))
     })?;
-    let mut unpacker = Unpacker { lua: given.lua, rest, levels: 0, work: Work::new(given.lua) };
+    let mut unpacker = Unpacker { lua: given.lua, rest, levels: 0, work: Work::new() };
     let mut results = Vec::new();
     while !unpacker.rest.is_empty()
         && limit.is_none_or(|limit| i64::try_from(results.len()).is_ok_and(|count| count < limit))
@@ -196,7 +203,7 @@ struct Unpacker<'a> {
     lua: &'a Lua,
     rest: &'a [u8],
     levels: usize,
-    work: Work<'a>,
+    work: Work,
 }
 
 impl<'a> Unpacker<'a> {

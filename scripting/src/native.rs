@@ -1,15 +1,24 @@
 //! Functions in Rust that scripts call: how they take arguments and raise errors.
 //!
-//! `mlua` raises an error of a function in Rust as userdata. Wherever a script can get hold of an error, the sandbox
-//! puts in its place [what Redis would have raised](problem).
+//! `mlua` would raise an error as userdata that owns memory outside of the Lua heap. So a function returns the value
+//! that Redis would raise, followed by a marker, and the patched Lua raises that value (see [`results`]).
 
 use std::fmt::{self, Display, Formatter};
+use std::ptr;
 
-use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Table, Value};
+use mlua::{IntoLuaMulti, LightUserData, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::fiber::{FUNCTION, SCRIPT};
+use crate::meter::{Meter, Work};
 use crate::number;
-use crate::to_lua::Names;
+use crate::to_lua::error_table;
+
+/// The longest error message or status reply, in bytes. Longer error messages are truncated.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// What `gyre_is_raise_marker` in `native/gyre.h` looks for. Scripts cannot create light userdata.
+const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1));
+/// Units of [`Work`] for passing one argument to Rust.
+const ARGUMENT_WORK: usize = 20;
 
 /// How deep errors look for the script's own lines.
 const PLACE_LEVELS_MAX: usize = 64;
@@ -21,6 +30,8 @@ pub(crate) enum Failure {
     Text(String),
     /// An error reply, raised as a table.
     Reply { text: String, is_from_command: bool },
+    /// The script was stopped or is out of memory. The [`Meter`] has its error reply.
+    Stopped,
 }
 
 impl Failure {
@@ -33,16 +44,19 @@ impl Failure {
         Self::Reply { text: format!("ERR {text}"), is_from_command: false }
     }
 
-    /// This as an error for `mlua`, raised from within a function that a script has called.
-    pub(crate) fn raised(self, lua: &Lua) -> mlua::Error {
-        mlua::Error::external(match self {
-            Self::Text(text) => match caller(lua) {
-                Some((source, line)) => {
-                    Self::Text(format!("{}:{line}: {text}", source.trim_start_matches('@')))
+    /// The Lua value for this failure of the function that a script has called: a string, or a table with `err`.
+    pub(crate) fn into_value(self, lua: &Lua) -> Result<Value, Self> {
+        let (Self::Text(text) | Self::Reply { text, .. }) = &self else { return Err(self) };
+        // Prepaid, because a protected call fails at the C stack limit.
+        Meter::current(|meter| {
+            meter.prepaid(text.len(), || {
+                if let Self::Reply { is_from_command, .. } = self {
+                    return Ok(error_table(lua, text, is_from_command)?);
                 }
-                None => Self::Text(text),
-            },
-            reply @ Self::Reply { .. } => reply,
+                let place =
+                    caller(lua).map(|(source, line)| format!("{}:{line}: ", source.trim_start_matches('@')));
+                Ok(Value::String(lua.create_string(place.unwrap_or_default() + text)?))
+            })
         })
     }
 }
@@ -51,6 +65,7 @@ impl Display for Failure {
     fn fmt(&self, to: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Text(text) | Self::Reply { text, .. } => to.write_str(text),
+            Self::Stopped => to.write_str("the script was stopped"),
         }
     }
 }
@@ -86,22 +101,25 @@ fn line_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()
 }
 
-/// The value that a script gets for an error: a text, or a table with the field `err`.
-pub(crate) fn problem(lua: &Lua, names: &Names, error: Value) -> mlua::Result<Value> {
-    let Value::Error(error) = error else { return Ok(error) };
-    match error.downcast_ref::<Failure>() {
-        Some(Failure::Reply { text, is_from_command }) => names.error(lua, text, *is_from_command),
-        Some(Failure::Text(text)) => lua.create_string(text).map(Value::String),
-        None => lua.create_string(short(&error)).map(Value::String),
+/// What a function returns to Lua for `outcome`. A failure is raised as soon as the function has returned.
+pub(crate) fn results(lua: &Lua, outcome: Result<impl IntoLuaMulti, Failure>) -> mlua::Result<MultiValue> {
+    match outcome {
+        Ok(values) => values.into_lua_multi(lua),
+        Err(failure) => {
+            Work::new().charge(500);
+            // A stopped script executes no further instruction, so it never sees the nil.
+            let error = failure.into_value(lua).unwrap_or(Value::Nil);
+            Ok(MultiValue::from_vec(vec![error, Value::LightUserData(RAISE_MARKER)]))
+        }
     }
 }
 
 /// The text of an error, without what `mlua` puts around it.
 pub(crate) fn short(error: &mlua::Error) -> String {
     match error {
-        mlua::Error::SyntaxError { message, .. } => message.clone(),
+        mlua::Error::SyntaxError { message, .. } => lossy(message.as_bytes()),
         mlua::Error::RuntimeError(text) | mlua::Error::MemoryError(text) => {
-            text.split("\nstack traceback:").next().unwrap_or_default().to_string()
+            lossy(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
         }
         mlua::Error::CallbackError { cause, .. } => short(cause),
         other => other.to_string(),
@@ -116,7 +134,7 @@ pub(crate) fn add<R: IntoLuaMulti>(
     function: impl Fn(&Arguments<'_>) -> Result<R, Failure> + 'static,
 ) -> mlua::Result<()> {
     let native = lua.create_function(move |lua, values: MultiValue| {
-        function(&Arguments { lua, name, values: &values }).map_err(|failure| failure.raised(lua))
+        results(lua, function(&Arguments::new(lua, name, &values)))
     })?;
     table.raw_set(name, native)
 }
@@ -124,11 +142,16 @@ pub(crate) fn add<R: IntoLuaMulti>(
 /// What a function was called with. Positions count from 1, as in error texts.
 pub(crate) struct Arguments<'a> {
     pub(crate) lua: &'a Lua,
-    pub(crate) name: &'static str,
+    name: &'static str,
     pub(crate) values: &'a MultiValue,
 }
 
-impl Arguments<'_> {
+impl<'a> Arguments<'a> {
+    pub(crate) fn new(lua: &'a Lua, name: &'static str, values: &'a MultiValue) -> Self {
+        Work::new().charge(ARGUMENT_WORK * (1 + values.len()));
+        Self { lua, name, values }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.values.len()
     }
@@ -140,12 +163,14 @@ impl Arguments<'_> {
 
     /// A text, or a number as one.
     pub(crate) fn text(&self, position: usize) -> Result<LuaString, Failure> {
+        self.optional_text(position)?.ok_or_else(|| self.expected(position, "string"))
+    }
+
+    /// Like [`Arguments::text`], but `None` for a value of another type.
+    pub(crate) fn optional_text(&self, position: usize) -> Result<Option<LuaString>, Failure> {
         match self.get(position) {
-            Value::String(text) => Ok(text.clone()),
-            value => {
-                let text = text_of(value).ok_or_else(|| self.expected(position, "string"))?;
-                Ok(self.lua.create_string(text)?)
-            }
+            Value::String(text) => Ok(Some(text.clone())),
+            value => Ok(message_of(value).map(|digits| self.lua.create_string(digits)).transpose()?),
         }
     }
 
@@ -155,6 +180,7 @@ impl Arguments<'_> {
             Value::Number(number) => Ok(*number),
             Value::Integer(number) => Ok(number::from_integer(*number)),
             value @ Value::String(_) => {
+                Work::new().add(0)?;
                 self.lua.coerce_number(value.clone())?.ok_or_else(|| self.expected(position, "number"))
             }
             _ => Err(self.expected(position, "number")),
@@ -195,17 +221,24 @@ pub(crate) fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// What Lua takes for a text: a text, or a number.
-pub(crate) fn text_of(value: &Value) -> Option<Vec<u8>> {
+/// A string or a number as the text of an error.
+pub(crate) fn message_of(value: &Value) -> Option<String> {
     match value {
-        Value::String(text) => Some(text.as_bytes().to_vec()),
-        Value::Integer(number) => Some(number::format(number::from_integer(*number), 14).into_bytes()),
-        Value::Number(number) => Some(number::format(*number, 14).into_bytes()),
+        Value::String(text) => Some(lossy(&text.as_bytes())),
+        Value::Integer(number) => Some(number::format(number::from_integer(*number), 14)),
+        Value::Number(number) => Some(number::format(*number, 14)),
         _ => None,
     }
 }
 
-/// `bytes` as text for an error.
+/// The first [`MESSAGE_BYTES_MAX`] of `bytes`.
+pub(crate) fn truncated(bytes: &[u8]) -> &[u8] {
+    let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
+    Work::new().charge(bytes.len());
+    bytes
+}
+
+/// `bytes` as the text of an error: [`truncated`], with invalid UTF-8 replaced.
 pub(crate) fn lossy(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    String::from_utf8_lossy(truncated(bytes)).into_owned()
 }

@@ -5,14 +5,17 @@
 
 use mlua::{Lua, MultiValue, Value};
 
-use crate::interpreter::MEMORY_BYTES_MAX;
-use crate::native::{Arguments, Failure, text_of};
-use crate::run::Work;
+use crate::memory::Buffer;
+use crate::meter::{SLICE_BYTES, Work};
+use crate::native::{Arguments, Failure};
 
 /// Captures of one pattern (`LUA_MAXCAPTURES`).
 const CAPTURES_MAX: usize = 32;
 /// Nested repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
 const LEVELS_MAX: usize = 200;
+
+/// A plain search looks for this many bytes of the needle, and then compares the rest.
+const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
 pub(crate) fn find(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
@@ -20,20 +23,42 @@ pub(crate) fn find(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (given.text(1)?, given.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let from = start(given, subject.len())?;
-    let is_plain = !matches!(given.get(4), Value::Nil | Value::Boolean(false))
-        || !until_zero(&pattern).iter().any(|byte| SPECIAL.contains(byte));
+    let work = Work::new();
+    let is_plain = !matches!(given.get(4), Value::Nil | Value::Boolean(false)) || {
+        let head = work.until_zero(&pattern);
+        work.span(head, |byte| !SPECIAL.contains(&byte))? == head.len()
+    };
     if !is_plain {
-        let mut matcher = Matcher::new(&subject, &pattern, true, given.lua);
+        let mut matcher = Matcher::new(&subject, &pattern, true);
         return match matcher.search(from)? {
             Some((start, end)) => matcher.results(given.lua, start, end),
             None => Ok(MultiValue::from_vec(vec![Value::Nil])),
         };
     }
-    let found = memchr::memmem::find(subject.get(from..).unwrap_or_default(), &pattern);
+    let found = find_plain(subject.get(from..).unwrap_or_default(), &pattern, work)?;
     Ok(MultiValue::from_vec(match found {
         Some(at) => vec![position(from + at + 1), position(from + at + pattern.len())],
         None => vec![Value::Nil],
     }))
+}
+
+/// The first position of `needle`. Searches one slice at a time, so that the script can pause.
+fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, Failure> {
+    let head = needle.get(..NEEDLE_HEAD_BYTES).unwrap_or(needle);
+    let mut at = 0;
+    while let Some(rest) = subject.get(at..).filter(|rest| rest.len() >= needle.len()) {
+        let window = rest.get(..SLICE_BYTES + head.len()).unwrap_or(rest);
+        let found = memchr::memmem::find(window, head);
+        work.add(head.len() + found.unwrap_or(window.len()) / 4 + needle.len() / 16)?;
+        match found {
+            Some(offset) if rest.get(offset..).is_some_and(|rest| rest.starts_with(needle)) => {
+                return Ok(Some(at + offset));
+            }
+            Some(offset) => at += offset + 1,
+            None => at += SLICE_BYTES,
+        }
+    }
+    Ok(None)
 }
 
 /// `string.match`.
@@ -41,7 +66,7 @@ pub(crate) fn first(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (given.text(1)?, given.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let from = start(given, subject.len())?;
-    let mut matcher = Matcher::new(&subject, &pattern, true, given.lua);
+    let mut matcher = Matcher::new(&subject, &pattern, true);
     let Some((start, end)) = matcher.search(from)? else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
     let count = matcher.captures.len().max(1);
     (0..count).map(|index| matcher.capture(given.lua, index, start, end)).collect()
@@ -54,7 +79,7 @@ pub(crate) fn next(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let from = usize::try_from(given.integer(3)? - 1).unwrap_or(usize::MAX);
     let has_anchor = matches!(given.get(4), Value::Boolean(true));
-    let mut matcher = Matcher::new(&subject, &pattern, has_anchor, given.lua);
+    let mut matcher = Matcher::new(&subject, &pattern, has_anchor);
     match matcher.search(from)? {
         Some((start, end)) => matcher.results(given.lua, start, end),
         None => Ok(MultiValue::new()),
@@ -64,30 +89,28 @@ pub(crate) fn next(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
 /// `string.gsub` with a text in place of the matches.
 pub(crate) fn substitute(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (given.text(1)?, given.text(2)?);
-    let by = text_of(given.get(3)).ok_or_else(|| given.wrong(3, "string/function/table expected"))?;
+    let by = given.optional_text(3)?.ok_or_else(|| given.wrong(3, "string/function/table expected"))?;
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+    let by = by.as_bytes();
     let count_max = given.optional_integer(4, i64::MAX)?;
-    let mut matcher = Matcher::new(&subject, &pattern, true, given.lua);
-    let (mut out, mut at, mut count) = (Vec::new(), 0, 0);
+    let mut matcher = Matcher::new(&subject, &pattern, true);
+    let (mut out, mut at, mut count) = (Buffer::default(), 0, 0);
     while count < count_max {
         let Some((start, end)) = matcher.search(at)? else { break };
         count += 1;
-        out.extend_from_slice(subject.get(at..start).unwrap_or_default());
-        matcher.expand(given.lua, &by, start, end, &mut out)?;
+        out.extend(subject.get(at..start).unwrap_or_default())?;
+        matcher.expand(&by, start, end, &mut out)?;
         at = end;
         if start == end {
-            out.extend(subject.get(end));
+            out.extend(subject.get(end..=end).unwrap_or_default())?;
             at += 1;
         }
         if matcher.is_anchored || at > subject.len() {
             break;
         }
-        if out.len() > MEMORY_BYTES_MAX {
-            return Err(Failure::new("not enough memory"));
-        }
     }
-    out.extend_from_slice(subject.get(at..).unwrap_or_default());
-    Ok(MultiValue::from_vec(vec![Value::String(given.lua.create_string(out)?), Value::Integer(count)]))
+    out.extend(subject.get(at..).unwrap_or_default())?;
+    Ok(MultiValue::from_vec(vec![Value::String(given.lua.create_string(&*out)?), Value::Integer(count)]))
 }
 
 /// The third argument of `find` and `match`: where to begin, from the end if negative.
@@ -96,11 +119,6 @@ fn start(given: &Arguments<'_>, length: usize) -> Result<usize, Failure> {
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from = if init < 0 { length.saturating_add(init) } else { init - 1 };
     Ok(usize::try_from(from.clamp(0, length)).unwrap_or(0))
-}
-
-/// A pattern ends at its first zero byte: `%z` stands for it.
-fn until_zero(pattern: &[u8]) -> &[u8] {
-    pattern.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 fn position(position: usize) -> Value {
@@ -115,6 +133,11 @@ enum End {
     At(usize),
 }
 
+enum Capture<'a> {
+    Text(&'a [u8]),
+    Position(usize),
+}
+
 struct Matcher<'a> {
     subject: &'a [u8],
     pattern: &'a [u8],
@@ -122,19 +145,21 @@ struct Matcher<'a> {
     is_anchored: bool,
     captures: Vec<(usize, End)>,
     levels: usize,
-    work: Work<'a>,
+    work: Work,
 }
 
 type Outcome = Result<Option<usize>, Failure>;
 
 impl<'a> Matcher<'a> {
-    fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool, lua: &'a Lua) -> Self {
-        let pattern = until_zero(pattern);
+    fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool) -> Self {
+        let work = Work::new();
+        // A pattern ends at its first zero byte: `%z` stands for it.
+        let pattern = work.until_zero(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
             Some(rest) if has_anchor => (rest, true),
             _ => (pattern, false),
         };
-        Self { subject, pattern, is_anchored, captures: Vec::new(), levels: 0, work: Work::new(lua) }
+        Self { subject, pattern, is_anchored, captures: Vec::new(), levels: 0, work }
     }
 
     /// The first match that begins at `from` or behind.
@@ -230,6 +255,7 @@ impl<'a> Matcher<'a> {
     fn most(&mut self, s: usize, p: usize, end: usize, least: usize) -> Outcome {
         let mut count = 0;
         while self.is_single(s + count, p, end) {
+            self.work.add(1)?;
             count += 1;
         }
         while count >= least {
@@ -298,6 +324,7 @@ impl<'a> Matcher<'a> {
         }
         let mut depth = 1_usize;
         for (position, byte) in rest {
+            self.work.add(1)?;
             if *byte == close {
                 depth -= 1;
                 if depth == 0 {
@@ -319,6 +346,7 @@ impl<'a> Matcher<'a> {
             _ => return Err(Failure::new("invalid capture index")),
         };
         let captured = self.subject.get(*start..*end).unwrap_or_default();
+        self.work.add_bytes(captured.len())?;
         let is_here = self.subject.get(s..).is_some_and(|rest| rest.starts_with(captured));
         Ok(is_here.then_some(s + captured.len()))
     }
@@ -334,6 +362,7 @@ impl<'a> Matcher<'a> {
                     at += 1;
                 }
                 loop {
+                    self.work.add(1)?;
                     // The first character may be `]`.
                     match self.at(at) {
                         None => return Err(Failure::new("malformed pattern (missing ']')")),
@@ -368,6 +397,7 @@ impl<'a> Matcher<'a> {
         }
         p += 1;
         while p < last {
+            self.work.charge(1);
             let Some(here) = self.at(p) else { break };
             if here == b'%' {
                 if self.at(p + 1).is_some_and(|class| is_of_class(byte, class)) {
@@ -390,15 +420,24 @@ impl<'a> Matcher<'a> {
     }
 
     /// A capture of the match from `start` to `end`. The first is the whole match if there are none.
-    fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, Failure> {
+    fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, Failure> {
         let (from, to) = match self.captures.get(index) {
             Some((from, End::At(to))) => (*from, *to),
-            Some((from, End::Position)) => return Ok(position(from + 1)),
+            Some((from, End::Position)) => return Ok(Capture::Position(from + 1)),
             Some((_, End::Open)) => return Err(Failure::new("unfinished capture")),
             None if index == 0 => (start, end),
             None => return Err(Failure::new("invalid capture index")),
         };
-        Ok(Value::String(lua.create_string(self.subject.get(from..to).unwrap_or_default())?))
+        Ok(Capture::Text(self.subject.get(from..to).unwrap_or_default()))
+    }
+
+    /// [`Matcher::captured`] as a Lua value.
+    fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, Failure> {
+        self.work.add(20)?;
+        Ok(match self.captured(index, start, end)? {
+            Capture::Text(text) => Value::String(lua.create_string(text)?),
+            Capture::Position(at) => position(at),
+        })
     }
 
     /// The first and the last position of the match, and its captures.
@@ -409,27 +448,21 @@ impl<'a> Matcher<'a> {
     }
 
     /// Adds `text` with what `%0` to `%9` stand for.
-    fn expand(
-        &self,
-        lua: &Lua,
-        text: &[u8],
-        start: usize,
-        end: usize,
-        to: &mut Vec<u8>,
-    ) -> Result<(), Failure> {
+    fn expand(&self, text: &[u8], start: usize, end: usize, to: &mut Buffer) -> Result<(), Failure> {
         let mut bytes = text.iter();
         while let Some(byte) = bytes.next() {
+            self.work.add(2)?;
             if *byte != b'%' {
-                to.push(*byte);
+                to.push(*byte)?;
                 continue;
             }
             match bytes.next().copied().unwrap_or(0) {
-                b'0' => to.extend_from_slice(self.subject.get(start..end).unwrap_or_default()),
-                digit @ b'1'..=b'9' => {
-                    let capture = self.capture(lua, usize::from(digit - b'1'), start, end)?;
-                    to.extend(text_of(&capture).unwrap_or_default());
-                }
-                other => to.push(other),
+                b'0' => to.extend(self.subject.get(start..end).unwrap_or_default())?,
+                digit @ b'1'..=b'9' => match self.captured(usize::from(digit - b'1'), start, end)? {
+                    Capture::Text(text) => to.extend(text)?,
+                    Capture::Position(at) => to.extend(at.to_string().as_bytes())?,
+                },
+                other => to.push(other)?,
             }
         }
         Ok(())

@@ -3,19 +3,17 @@
 use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
 
-use crate::fiber::Taken;
-use crate::interpreter::MEMORY_BYTES_MAX;
-use crate::native::{Arguments, Failure, lossy, text_of};
+use crate::interpreter::LogLevel;
+use crate::memory::{Lease, copy};
+use crate::meter::{SLICE_BYTES, Work};
+use crate::native::{Arguments, Failure, lossy, results, truncated};
 use crate::number;
-use crate::run::{Run, stop};
-use crate::source::sha1hex;
-use crate::to_lua::error_text;
+use crate::run::Run;
+use crate::source::Sha;
+use crate::to_lua::{error_table, error_text, reply_bytes};
 
 /// Stands in place of a command's name, and the command behind it, when a script asks whether its user may run that. The answer is null if not.
 pub const ACL_CHECK: &[u8] = b"redis.acl_check_cmd";
-
-/// The words of one command, in bytes.
-const WORDS_BYTES_MAX: usize = 512 << 20;
 
 const LEVELS: [(&str, i64); 4] =
     [("LOG_DEBUG", 0), ("LOG_VERBOSE", 1), ("LOG_NOTICE", 2), ("LOG_WARNING", 3)];
@@ -30,22 +28,22 @@ pub(crate) fn library<'scope, 'env>(
     version: &str,
 ) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    table.raw_set("call", scope.create_function(|lua, words: MultiValue| call(lua, run, words, true))?)?;
-    table.raw_set("pcall", scope.create_function(|lua, words: MultiValue| call(lua, run, words, false))?)?;
     let adding = Adding { scope, run, table: &table };
-    adding.add("sha1hex", |_, given| {
-        only(given, "wrong number of arguments")?;
-        text(given, sha1hex(&text_of(given.get(1)).unwrap_or_default()))
+    adding.add("call", |run, given| call(run, given, None))?;
+    adding.add("pcall", |run, given| match call(run, given, None) {
+        Err(failure @ Failure::Reply { .. }) => failure.into_value(given.lua),
+        outcome => outcome,
     })?;
-    adding.add("error_reply", |run, given| match (given.len(), given.get(1)) {
+    adding.add("sha1hex", sha1hex)?;
+    adding.add("error_reply", |_, given| match (given.len(), given.get(1)) {
         (1, Value::String(text)) => {
-            Ok(run.names(given.lua)?.error(given.lua, &lossy(&error_text(&text.as_bytes())), false)?)
+            Ok(error_table(given.lua, &lossy(&error_text(truncated(&text.as_bytes()))), false)?)
         }
-        _ => Ok(run.names(given.lua)?.error(given.lua, "ERR wrong number or type of arguments", false)?),
+        _ => Ok(error_table(given.lua, "ERR wrong number or type of arguments", false)?),
     })?;
     adding.add("status_reply", |run, given| match (given.len(), given.get(1)) {
-        (1, Value::String(text)) => Ok(run.names(given.lua)?.status(given.lua, text)?),
-        _ => Ok(run.names(given.lua)?.error(given.lua, "ERR wrong number or type of arguments", false)?),
+        (1, Value::String(text)) => Ok(run.names.status(given.lua, text)?),
+        _ => Ok(error_table(given.lua, "ERR wrong number or type of arguments", false)?),
     })?;
     adding.add("log", log)?;
     adding.add("setresp", |run, given| {
@@ -70,7 +68,10 @@ pub(crate) fn library<'scope, 'env>(
     adding.add("replicate_commands", |_, _| Ok(Value::Boolean(true)))?;
     adding.add("breakpoint", |_, _| Ok(Value::Boolean(false)))?;
     adding.add("debug", |_, _| Ok(Value::Nil))?;
-    table.raw_set("acl_check_cmd", scope.create_function(|lua, words| acl_check_cmd(lua, run, words))?)?;
+    adding.add("acl_check_cmd", |run, given| {
+        let reply = call(run, given, Some(ACL_CHECK))?;
+        Ok(Value::Boolean(!matches!(reply, Value::Nil | Value::Boolean(false))))
+    })?;
     for (name, value) in LEVELS.into_iter().chain(REPLICATIONS) {
         table.raw_set(name, value)?;
     }
@@ -110,7 +111,7 @@ impl Adding<'_, '_, '_> {
     ) -> mlua::Result<()> {
         let run = self.run;
         let native = self.scope.create_function(move |lua, values: MultiValue| {
-            function(run, &Arguments { lua, name, values: &values }).map_err(|failure| failure.raised(lua))
+            results(lua, function(run, &Arguments::new(lua, name, &values)))
         })?;
         self.table.raw_set(name, native)
     }
@@ -127,8 +128,12 @@ fn integer(given: &Arguments<'_>, position: usize) -> i64 {
     given.integer(position).unwrap_or(0)
 }
 
-fn text(given: &Arguments<'_>, text: String) -> Result<Value, Failure> {
-    Ok(Value::String(given.lua.create_string(text)?))
+fn sha1hex(_: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
+    only(given, "wrong number of arguments")?;
+    let text = given.optional_text(1)?.map(|text| text.as_bytes());
+    let slices = text.as_deref().unwrap_or_default().chunks(SLICE_BYTES);
+    let sha = Sha::of_slices(slices.map(|slice| Work::new().add(slice.len()).map(|()| slice)))?;
+    Ok(Value::String(given.lua.create_string(sha.to_string())?))
 }
 
 fn log(run: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
@@ -137,64 +142,55 @@ fn log(run: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
     }
     let level =
         given.integer(1).map_err(|_| Failure::reply("First argument must be a number (log level)."))?;
-    let words: Vec<Vec<u8>> = (2..=given.len()).filter_map(|position| text_of(given.get(position))).collect();
-    match run.log(level, words.join(&b' ')) {
-        true => Ok(Value::Nil),
-        false => Err(Failure::reply("Invalid debug level.")),
-    }
+    let level = match level {
+        0 => LogLevel::Debug,
+        1 => LogLevel::Verbose,
+        2 => LogLevel::Notice,
+        3 => LogLevel::Warning,
+        _ => return Err(Failure::reply("Invalid debug level.")),
+    };
+    let words = (2..=given.len()).filter_map(|position| given.optional_text(position).transpose());
+    run.log(level, &words.collect::<Result<Vec<_>, _>>()?)?;
+    Ok(Value::Nil)
 }
 
-/// `redis.call`, which raises errors, and `redis.pcall`, which returns them.
-fn call(lua: &Lua, run: &Run<'_>, words: MultiValue, raises: bool) -> mlua::Result<Value> {
-    // Without a limit `mlua` need not guard every single allocation. What is converted is in memory anyway.
-    lua.set_memory_limit(0)?;
-    let outcome = reply(lua, run, words);
-    lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    match outcome {
-        Err(Failure::Reply { text, is_from_command }) if !raises => {
-            run.names(lua)?.error(lua, &text, is_from_command)
-        }
-        outcome => outcome.map_err(|failure| failure.raised(lua)),
+/// Has the caller run the command in `given`, with `prefix` before its name. An error reply is a failure.
+fn call(run: &Run<'_>, given: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, Failure> {
+    let reply = {
+        let mut lease = Lease::default();
+        run.meter.call(words_of(given, prefix, &mut lease)?)?
+    };
+    if let Reply::Error(text) = &reply {
+        let text = lossy(&error_text(truncated(text.as_bytes())));
+        return Err(Failure::Reply { text, is_from_command: true });
     }
-}
-
-/// Whether the user may do this. Who runs the script knows.
-fn acl_check_cmd(lua: &Lua, run: &Run<'_>, mut words: MultiValue) -> mlua::Result<Value> {
-    if !words.is_empty() {
-        words.push_front(Value::String(lua.create_string(ACL_CHECK)?));
-    }
-    Ok(Value::Boolean(!matches!(call(lua, run, words, true)?, Value::Nil | Value::Boolean(false))))
-}
-
-fn reply(lua: &Lua, run: &Run<'_>, words: MultiValue) -> Result<Value, Failure> {
-    match run.suspend(Taken::Call(words_of(words)?)) {
-        Some(Reply::Error(text)) => {
-            Err(Failure::Reply { text: lossy(&error_text(text.as_bytes())), is_from_command: true })
-        }
-        Some(reply) => Ok(run.names(lua)?.value(lua, &reply, run.resp())?),
-        None => Err(stop(lua).into()),
-    }
+    // The reply and its copy in Lua exist at the same time, also during pauses.
+    let (bytes, mut lease) = (reply_bytes(&reply), Lease::default());
+    lease.grow(bytes)?;
+    run.meter.prepaid(bytes, || Ok(run.names.value(given.lua, &reply, run.resp())?))
 }
 
 /// The words of a command, as Redis reads arguments.
-fn words_of(given: MultiValue) -> Result<Vec<Vec<u8>>, Failure> {
-    if given.is_empty() {
+fn words_of(
+    given: &Arguments<'_>,
+    prefix: Option<&[u8]>,
+    lease: &mut Lease,
+) -> Result<Vec<Vec<u8>>, Failure> {
+    if given.len() == 0 {
         return Err(Failure::reply(NO_ARGUMENT));
     }
-    let mut bytes = 0;
-    let mut words = Vec::with_capacity(given.len());
-    for value in given {
-        let word = match value {
-            Value::String(text) => text.as_bytes().to_vec(),
-            Value::Integer(number) => number::format(number::from_integer(number), 17).into_bytes(),
-            Value::Number(number) => number::format(number, 17).into_bytes(),
+    // All at once, so that arguments above the limit are rejected before the first is copied.
+    let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
+    lease.grow(given.values.iter().map(|value| size_of::<Vec<u8>>() + length(value)).sum())?;
+    let mut words = Vec::with_capacity(given.len() + 1);
+    words.extend(prefix.map(<[u8]>::to_vec));
+    for value in given.values {
+        words.push(match value {
+            Value::String(text) => copy(&text.as_bytes())?,
+            Value::Integer(number) => number::format(number::from_integer(*number), 17).into_bytes(),
+            Value::Number(number) => number::format(*number, 17).into_bytes(),
             _ => return Err(Failure::reply("Lua redis lib command arguments must be strings or integers")),
-        };
-        bytes += word.len();
-        if bytes > WORDS_BYTES_MAX {
-            return Err(Failure::reply("the arguments of this redis lib call are too large"));
-        }
-        words.push(word);
+        });
     }
     Ok(words)
 }

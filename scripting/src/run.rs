@@ -1,76 +1,67 @@
-//! The state of the script that runs, and its way to the caller.
+//! The state of the running script that library functions read and change.
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::mem;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use corosensei::Yielder;
-use gyre_protocol::{Reply, Resp};
-use mlua::{AnyUserData, HookTriggers, Lua, Scope, VmState};
+use gyre_protocol::Resp;
+use mlua::{Lua, LuaString};
 
-use crate::fiber::{FUNCTION, Given, SCRIPT, Taken};
+use crate::fiber::{FUNCTION, SCRIPT};
 use crate::interpreter::{Call, Code, Log, LogLevel};
 use crate::json;
+use crate::memory::Lease;
+use crate::meter::Meter;
 use crate::native::{Arguments, Failure};
 use crate::number;
 use crate::random::Random;
 use crate::to_lua::Names;
 
-/// Instructions between two pauses: about a millisecond.
-const PAUSE_INSTRUCTIONS: u32 = 100_000;
-/// The same in units of work of a function in Rust.
-const PAUSE_WORK: u32 = 200_000;
 /// Logged lines that are kept of one script, and their bytes.
 const LOGS_MAX: usize = 1000;
 const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Run<'y> {
-    yielder: &'y Yielder<Given, Taken>,
-    resp: Cell<Resp>,
-    stopped: Rc<Stopped>,
-    logs: RefCell<Vec<Log>>,
-    log_bytes: Cell<usize>,
-    random: RefCell<Random>,
-    now_ms: Rc<Cell<u64>>,
-    chunk_name: Cell<&'static str>,
-    names: OnceCell<Rc<Names>>,
+    pub(crate) meter: &'y Meter<'y>,
+    /// The names of the fields that replies have in Lua.
+    pub(crate) names: Names,
     /// What the script has set of `cjson`.
     pub(crate) json: Rc<Cell<json::Settings>>,
+    resp: Cell<Resp>,
+    logs: RefCell<Logs>,
+    random: RefCell<Random>,
+    chunk_name: Cell<&'static str>,
+}
+
+#[derive(Default)]
+struct Logs {
+    lines: Vec<Log>,
+    bytes: usize,
+    lease: Lease,
 }
 
 impl<'y> Run<'y> {
-    pub(crate) fn new(yielder: &'y Yielder<Given, Taken>) -> Self {
-        Self {
-            yielder,
-            resp: Cell::new(Resp::Two),
-            stopped: Rc::default(),
-            logs: RefCell::default(),
-            log_bytes: Cell::new(0),
-            random: RefCell::new(Random::new(0)),
-            now_ms: Rc::default(),
-            chunk_name: Cell::new(SCRIPT),
-            names: OnceCell::new(),
+    pub(crate) fn new(lua: &Lua, meter: &'y Meter<'y>) -> mlua::Result<Self> {
+        Ok(Self {
+            meter,
+            names: Names::new(lua)?,
             json: Rc::default(),
-        }
+            resp: Cell::new(Resp::Two),
+            logs: RefCell::default(),
+            random: RefCell::new(Random::new(0)),
+            chunk_name: Cell::new(SCRIPT),
+        })
     }
 
     /// Forgets the script before.
     pub(crate) fn begin(&self, call: &Call) {
+        self.meter.begin(call.now_ms);
         self.resp.set(Resp::Two);
-        self.stopped.0.replace(None);
-        self.log_bytes.set(0);
         self.random.replace(Random::new(call.seed));
-        self.now_ms.set(call.now_ms);
         self.json.set(json::Settings::default());
         self.chunk_name.set(match call.code {
             Code::Script(_) | Code::Check(_) => SCRIPT,
             Code::Library(_) | Code::Function { .. } => FUNCTION,
         });
-    }
-
-    /// The error that ends the script, if the caller has ended it.
-    pub(crate) fn stopped(&self) -> Option<String> {
-        self.stopped.0.borrow().clone()
     }
 
     pub(crate) fn resp(&self) -> Resp {
@@ -86,9 +77,9 @@ impl<'y> Run<'y> {
         self.chunk_name.get()
     }
 
-    /// `os.clock`: it goes on by a millisecond at each pause, so that it is the same whenever the script is run again.
+    /// `os.clock`, in seconds.
     pub(crate) fn clock(&self) -> f64 {
-        number::seconds(self.now_ms.get())
+        number::seconds(self.meter.now_ms())
     }
 
     pub(crate) fn random(&self, given: &Arguments<'_>) -> Result<f64, Failure> {
@@ -100,135 +91,24 @@ impl<'y> Run<'y> {
     }
 
     pub(crate) fn take_logs(&self) -> Vec<Log> {
-        mem::take(&mut *self.logs.borrow_mut())
+        self.logs.take().lines
     }
 
-    /// The names of the fields that replies have in Lua.
-    pub(crate) fn names(&self, lua: &Lua) -> mlua::Result<Rc<Names>> {
-        if let Some(names) = self.names.get() {
-            return Ok(Rc::clone(names));
-        }
-        let names = Rc::new(Names::new(lua)?);
-        Ok(Rc::clone(self.names.get_or_init(|| names)))
-    }
-
-    /// Keeps a line for the log. `false` if there is no such level.
-    pub(crate) fn log(&self, level: i64, text: Vec<u8>) -> bool {
-        let level = match level {
-            0 => LogLevel::Debug,
-            1 => LogLevel::Verbose,
-            2 => LogLevel::Notice,
-            3 => LogLevel::Warning,
-            _ => return false,
-        };
+    /// Joins `words` to a line for the log. A line that exceeds the limits is dropped before it is built.
+    pub(crate) fn log(&self, level: LogLevel, words: &[LuaString]) -> Result<(), Failure> {
         let mut logs = self.logs.borrow_mut();
-        let bytes = self.log_bytes.get() + text.len();
-        if logs.len() < LOGS_MAX && bytes <= LOG_BYTES_MAX {
-            self.log_bytes.set(bytes);
-            logs.push(Log { level, text });
-        }
-        true
-    }
-
-    /// Hands `taken` to the caller, and waits. `None` if the script must end.
-    pub(crate) fn suspend(&self, taken: Taken) -> Option<Reply> {
-        if self.stopped.0.borrow().is_some() { None } else { self.stopped.look(self.yielder.suspend(taken)) }
-    }
-
-    /// Lets hooks and long functions pause the script.
-    pub(crate) fn allow_pauses<'scope, 'env>(
-        &self,
-        lua: &Lua,
-        scope: &'scope Scope<'scope, 'env>,
-        yielder: &'env Yielder<Given, Taken>,
-    ) -> mlua::Result<()> {
-        let yielder = scope.create_any_userdata_ref(yielder)?;
-        lua.set_app_data(Pause {
-            yielder,
-            stopped: Rc::clone(&self.stopped),
-            now_ms: Rc::clone(&self.now_ms),
-        });
-        Ok(())
-    }
-}
-
-/// Why the script must end. From then on it gets nothing but errors.
-#[derive(Default)]
-struct Stopped(RefCell<Option<String>>);
-
-impl Stopped {
-    /// The reply in what the caller has given, or `None` if that ends the script.
-    fn look(&self, given: Given) -> Option<Reply> {
-        let text = match given {
-            Given::Reply(reply) => return Some(reply),
-            Given::GoOn => return Some(Reply::Null),
-            Given::Stop(text) => text,
-            Given::Call(_) | Given::End => "ERR the script was given up".to_string(),
-        };
-        self.0.replace(Some(text));
-        None
-    }
-}
-
-/// The way to the caller for those that cannot borrow a [`Run`]. It calls no function of Lua's, so that it is open at the
-/// end of Lua's stack, too.
-struct Pause {
-    yielder: AnyUserData,
-    stopped: Rc<Stopped>,
-    now_ms: Rc<Cell<u64>>,
-}
-
-impl Pause {
-    /// Whether the script may go on after a pause.
-    fn pause(&self) -> mlua::Result<bool> {
-        self.now_ms.set(self.now_ms.get().saturating_add(1));
-        if self.stopped.0.borrow().is_some() {
-            return Ok(false);
-        }
-        let pause = |yielder: &Yielder<Given, Taken>| yielder.suspend(Taken::Pause);
-        Ok(self.stopped.look(self.yielder.borrow_scoped(pause)?).is_some())
-    }
-}
-
-/// Counts the instructions of scripts from here on, and pauses them from time to time.
-pub(crate) fn watch(lua: &Lua) -> mlua::Result<()> {
-    lua.set_global_hook(HookTriggers::new().every_nth_instruction(PAUSE_INSTRUCTIONS), |lua, _| pause(lua))
-}
-
-fn pause(lua: &Lua) -> mlua::Result<VmState> {
-    if may_go_on(lua)? { Ok(VmState::Continue) } else { Err(stop(lua)) }
-}
-
-fn may_go_on(lua: &Lua) -> mlua::Result<bool> {
-    lua.app_data_ref::<Pause>().map_or(Ok(false), |pause| pause.pause())
-}
-
-/// The error that ends a script. From now on every instruction fails, so that no `pcall` holds it. This is so for the
-/// coroutine that runs; those that wait for it pause some time, and come here as well.
-pub(crate) fn stop(lua: &Lua) -> mlua::Error {
-    let stopped = || mlua::Error::runtime("the script was stopped");
-    let hook = lua.set_global_hook(HookTriggers::new().every_nth_instruction(1), move |_, _| Err(stopped()));
-    hook.err().unwrap_or_else(stopped)
-}
-
-/// Work of a function in Rust, whose instructions no hook counts.
-pub(crate) struct Work<'a> {
-    lua: &'a Lua,
-    done: u32,
-}
-
-impl<'a> Work<'a> {
-    pub(crate) fn new(lua: &'a Lua) -> Self {
-        Self { lua, done: 0 }
-    }
-
-    /// Counts `units` of a few nanoseconds each. Pauses the script from time to time, and fails if it must end.
-    pub(crate) fn add(&mut self, units: u32) -> Result<(), Failure> {
-        self.done = self.done.saturating_add(units);
-        if self.done < PAUSE_WORK {
+        let bytes = words.iter().map(|word| word.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);
+        if logs.lines.len() >= LOGS_MAX || logs.bytes + bytes > LOG_BYTES_MAX {
             return Ok(());
         }
-        self.done = 0;
-        if may_go_on(self.lua)? { Ok(()) } else { Err(stop(self.lua).into()) }
+        logs.lease.grow(bytes)?;
+        logs.bytes += bytes;
+        let mut text = Vec::with_capacity(bytes);
+        for (index, word) in words.iter().enumerate() {
+            text.extend((index > 0).then_some(b' '));
+            text.extend_from_slice(&word.as_bytes());
+        }
+        logs.lines.push(Log { level, text });
+        Ok(())
     }
 }

@@ -4,6 +4,9 @@
 
 use crate::native::lossy;
 
+/// The longest first line, in bytes. It is parsed outside of a script's time and memory limits.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
 /// What a script or function promises, or asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Flags(u8);
@@ -132,7 +135,7 @@ pub fn library(text: &[u8]) -> Result<Library<'_>, String> {
 
 /// The first line, and the rest from its end on.
 fn first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
-    text.iter().position(|byte| *byte == b'\n').map(|end| text.split_at(end))
+    text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map(|end| text.split_at(end))
 }
 
 /// The words of a line. A word may stand in quotes, or have some within. `None` if quotes are not closed.

@@ -18,6 +18,15 @@ impl Sha {
         Self(Sha1::digest(text).into())
     }
 
+    /// The SHA-1 of the concatenation of `slices`, or the first error among them.
+    pub(crate) fn of_slices<'a, E>(slices: impl Iterator<Item = Result<&'a [u8], E>>) -> Result<Self, E> {
+        let mut hasher = Sha1::new();
+        for slice in slices {
+            hasher.update(slice?);
+        }
+        Ok(Self(hasher.finalize().into()))
+    }
+
     /// Reads 40 hexadecimal digits of either case.
     pub fn parse(digits: &[u8]) -> Option<Self> {
         let mut sha = [0; 20];

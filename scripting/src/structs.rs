@@ -2,6 +2,8 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
+use crate::memory::Buffer;
+use crate::meter::Work;
 use crate::native::{Arguments, Failure, add};
 use crate::number;
 
@@ -31,16 +33,18 @@ struct Format<'a> {
     rest: &'a [u8],
     is_big: bool,
     align: usize,
+    work: Work,
 }
 
 impl<'a> Format<'a> {
     fn new(text: &'a [u8]) -> Self {
-        let rest = text.split(|byte| *byte == 0).next().unwrap_or_default();
-        Self { rest, is_big: false, align: 1 }
+        let work = Work::new();
+        Self { rest: work.until_zero(text), is_big: false, align: 1, work }
     }
 
     /// The next item, which would begin at `position`.
     fn next(&mut self, position: usize) -> Result<Option<Item>, Failure> {
+        self.work.add(10)?;
         let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
         let bytes = match letter {
@@ -88,7 +92,7 @@ impl<'a> Format<'a> {
     }
 
     fn number(&mut self, default: usize) -> Result<usize, Failure> {
-        let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+        let digits = self.work.span(self.rest, |byte| byte.is_ascii_digit())?;
         if digits == 0 {
             return Ok(default);
         }
@@ -105,13 +109,14 @@ fn pack(given: &Arguments<'_>) -> Result<Value, Failure> {
     let text = given.text(1)?;
     let text = text.as_bytes();
     let mut format = Format::new(&text);
-    let mut packed = Vec::new();
+    let mut buffer = Buffer::default();
     let mut position = 2;
-    while let Some(Item { letter, bytes, padding }) = format.next(packed.len())? {
+    while let Some(Item { letter, bytes, padding }) = format.next(buffer.len())? {
+        let packed = buffer.spare(padding + INTEGER_BYTES_MAX)?;
         packed.resize(packed.len() + padding, 0);
         match letter {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                put_integer(&mut packed, given.number(position)?, bytes, format.is_big);
+                put_integer(packed, given.number(position)?, bytes, format.is_big);
                 position += 1;
             }
             b'x' => packed.push(0),
@@ -130,15 +135,15 @@ fn pack(given: &Arguments<'_>) -> Result<Value, Failure> {
                 position += 1;
                 let text = text.as_bytes();
                 let bytes = if bytes == 0 { text.len() } else { bytes };
-                packed.extend(text.get(..bytes).ok_or_else(|| given.wrong(position, "string too short"))?);
+                buffer.extend(text.get(..bytes).ok_or_else(|| given.wrong(position, "string too short"))?)?;
                 if letter == b's' {
-                    packed.push(0);
+                    buffer.push(0)?;
                 }
             }
             _ => format.control(letter, given)?,
         }
     }
-    Ok(Value::String(given.lua.create_string(packed)?))
+    Ok(Value::String(given.lua.create_string(&*buffer)?))
 }
 
 fn put_integer(to: &mut Vec<u8>, number: f64, bytes: usize, is_big: bool) {
@@ -202,7 +207,7 @@ fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
                 results.push(Value::String(given.lua.create_string(item)?));
             }
             b's' => {
-                let length = rest.iter().position(|byte| *byte == 0);
+                let length = Some(format.work.until_zero(rest).len()).filter(|length| *length < rest.len());
                 let length = length.ok_or_else(|| Failure::new("unfinished string in data"))?;
                 results.push(Value::String(given.lua.create_string(rest.get(..length).unwrap_or_default())?));
                 bytes = length + 1;

@@ -1,6 +1,6 @@
 //! Scripts for tests.
 
-use gyre_protocol::Reply;
+use gyre_protocol::{MemoryBudget, Reply};
 
 use crate::{Call, Code, Ended, Input, Interpreter, Source, Step};
 
@@ -23,7 +23,7 @@ pub(crate) fn run(
 }
 
 pub(crate) fn interpreter() -> Interpreter {
-    Interpreter::new("7.4.0").unwrap()
+    Interpreter::new("7.4.0", &MemoryBudget::new(usize::MAX)).unwrap()
 }
 
 /// A call of the script `text` with a key and an argument.

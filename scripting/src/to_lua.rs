@@ -3,6 +3,7 @@
 use gyre_protocol::{Reply, Resp, double};
 use mlua::{Lua, LuaString, Table, Value};
 
+use crate::meter::Work;
 use crate::native::lossy;
 use crate::number;
 
@@ -17,7 +18,6 @@ pub(crate) struct Names {
     pub(crate) string: LuaString,
     pub(crate) map: LuaString,
     pub(crate) set: LuaString,
-    ignore_error_stats_update: LuaString,
 }
 
 impl Names {
@@ -33,18 +33,7 @@ impl Names {
             string: name("string")?,
             map: name("map")?,
             set: name("set")?,
-            ignore_error_stats_update: name("ignore_error_stats_update")?,
         })
-    }
-
-    /// An error reply. Redis marks those of commands, as they are counted already.
-    pub(crate) fn error(&self, lua: &Lua, text: &str, is_from_command: bool) -> mlua::Result<Value> {
-        let table = lua.create_table_with_capacity(0, 2)?;
-        table.raw_set(&self.err, lua.create_string(text)?)?;
-        if is_from_command {
-            table.raw_set(&self.ignore_error_stats_update, true)?;
-        }
-        Ok(Value::Table(table))
     }
 
     /// A status reply.
@@ -56,12 +45,13 @@ impl Names {
     ///
     /// Replies nest as deep as the commands that make them, never deeper than a few levels.
     pub(crate) fn value(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
+        Work::new().add(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
         let is_old = resp == Resp::Two;
         match reply {
             Reply::Ok => single(lua, &self.ok, lua.create_string("OK")?),
             Reply::Simple(line) => single(lua, &self.ok, lua.create_string(line.as_bytes())?),
-            Reply::Error(line) => self.error(lua, &lossy(&error_text(line.as_bytes())), true),
+            Reply::Error(line) => error_table(lua, &lossy(&error_text(line.as_bytes())), true),
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
             // What another node has written does not come from a command that a script calls.
             Reply::Bulk(bytes) | Reply::Raw(bytes) => text(bytes),
@@ -79,10 +69,7 @@ impl Names {
                 single(lua, &self.set, set)
             }
             Reply::Map(pairs) if is_old => self.flat(lua, pairs, resp),
-            Reply::ByKey(pairs) if is_old => {
-                let pairs = pairs.iter().map(|(key, value)| Reply::Array(vec![key.clone(), value.clone()]));
-                self.sequence(lua, &pairs.collect::<Vec<_>>(), resp)
-            }
+            Reply::ByKey(pairs) if is_old => self.nested(lua, pairs, resp),
             Reply::Map(pairs) | Reply::ByKey(pairs) => {
                 let map = lua.create_table_with_capacity(0, pairs.len())?;
                 for (key, value) in pairs {
@@ -91,16 +78,7 @@ impl Names {
                 single(lua, &self.map, map)
             }
             Reply::Pairs(pairs) if is_old => self.flat(lua, pairs, resp),
-            Reply::Pairs(pairs) => {
-                let table = lua.create_table_with_capacity(pairs.len(), 0)?;
-                for (index, (one, other)) in pairs.iter().enumerate() {
-                    let pair = lua.create_table_with_capacity(2, 0)?;
-                    pair.raw_set(1, self.value(lua, one, resp)?)?;
-                    pair.raw_set(2, self.value(lua, other, resp)?)?;
-                    table.raw_set(index + 1, pair)?;
-                }
-                Ok(Value::Table(table))
-            }
+            Reply::Pairs(pairs) => self.nested(lua, pairs, resp),
             Reply::Double(value) if is_old => text(double::format(*value).as_bytes()),
             Reply::Double(value) => single(lua, &self.double, *value),
             Reply::Decimal(digits) if is_old => text(digits),
@@ -130,6 +108,17 @@ impl Names {
         Ok(Value::Table(table))
     }
 
+    fn nested(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
+        let table = lua.create_table_with_capacity(pairs.len(), 0)?;
+        for (index, (one, other)) in pairs.iter().enumerate() {
+            let pair = lua.create_table_with_capacity(2, 0)?;
+            pair.raw_set(1, self.value(lua, one, resp)?)?;
+            pair.raw_set(2, self.value(lua, other, resp)?)?;
+            table.raw_set(index + 1, pair)?;
+        }
+        Ok(Value::Table(table))
+    }
+
     fn flat(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len() * 2, 0)?;
         for (index, item) in pairs.iter().flat_map(|(key, value)| [key, value]).enumerate() {
@@ -137,6 +126,42 @@ impl Names {
         }
         Ok(Value::Table(table))
     }
+}
+
+/// The estimated size of a string or an array element in Lua, without the string's bytes.
+pub(crate) const VALUE_BYTES: usize = 48;
+/// The estimated size of a small table.
+const TABLE_BYTES: usize = 128;
+
+/// Estimates the memory that `reply` takes, which is about the same in Rust and in Lua.
+pub(crate) fn reply_bytes(reply: &Reply) -> usize {
+    Work::new().charge(1);
+    VALUE_BYTES
+        + match reply {
+            Reply::Integer(_) | Reply::Null | Reply::NullArray | Reply::Boolean(_) => 0,
+            Reply::Ok | Reply::Double(_) => TABLE_BYTES,
+            Reply::Bulk(bytes) | Reply::Raw(bytes) => bytes.len(),
+            Reply::Decimal(bytes) | Reply::Verbatim { text: bytes, .. } => TABLE_BYTES + bytes.len(),
+            Reply::Simple(line) | Reply::Error(line) => TABLE_BYTES + line.len(),
+            Reply::BigNumber(digits) => TABLE_BYTES + digits.len(),
+            Reply::Array(items) | Reply::Push(items) | Reply::Several(items) | Reply::Set(items) => {
+                TABLE_BYTES + items.iter().map(reply_bytes).sum::<usize>()
+            }
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::ByKey(pairs) => {
+                TABLE_BYTES
+                    + pairs.iter().map(|(one, other)| reply_bytes(one) + reply_bytes(other)).sum::<usize>()
+            }
+        }
+}
+
+/// An error reply. Redis marks those of commands, as they are counted already.
+pub(crate) fn error_table(lua: &Lua, text: &str, is_from_command: bool) -> mlua::Result<Value> {
+    let table = lua.create_table_with_capacity(0, 2)?;
+    table.raw_set("err", text)?;
+    if is_from_command {
+        table.raw_set("ignore_error_stats_update", true)?;
+    }
+    Ok(Value::Table(table))
 }
 
 /// A table with one field.

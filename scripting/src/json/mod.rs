@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{Lua, Table, Value};
 
-use crate::native::{Arguments, Failure, add};
+use crate::native::{Arguments, Failure, add, lossy};
 
 /// How deep data may nest, whatever is set. Redis's limit is Lua's stack.
 const LEVELS_MAX: i64 = 2000;
@@ -73,8 +73,8 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         "encode",
         with(|given, settings| {
             only(given, 1)?;
-            let text = write::write(given.lua, given.get(1), settings)?;
-            Ok(vec![Value::String(given.lua.create_string(text)?)])
+            let text = write::write(given.get(1), settings)?;
+            Ok(vec![Value::String(given.lua.create_string(&*text)?)])
         }),
     )?;
     add(
@@ -189,7 +189,7 @@ fn switch(given: &Arguments<'_>, position: usize, setting: &mut bool) -> Result<
 fn option(given: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, Failure> {
     let text = given.text(position)?;
     let found = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
-    found.ok_or_else(|| given.wrong(position, &format!("invalid option '{}'", text.to_string_lossy())))
+    found.ok_or_else(|| given.wrong(position, &format!("invalid option '{}'", lossy(&text.as_bytes()))))
 }
 
 fn encode_invalid(given: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, Failure> {

@@ -3,15 +3,21 @@
 use mlua::{Lua, Value};
 
 use super::{LEVELS_MAX, Settings};
+use crate::memory::Buffer;
+use crate::meter::Work;
 use crate::native::Failure;
 use crate::number;
-use crate::run::Work;
+
+/// A number ends after this many bytes, which bounds the time for parsing it.
+const NUMBER_BYTES_MAX: usize = 64 << 10;
+/// The token for a failure of [`Work`] or [`Buffer`]. The script has ended then, and never sees this text.
+const STOPPED: &str = "the end of the script";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, Failure> {
     if text.len() >= 2 && text.iter().take(2).any(|byte| *byte == 0) {
         return Err(Failure::new("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = Reader { lua, text, at: 0, settings, levels: 0, work: Work::new(lua) };
+    let mut reader = Reader { lua, text, at: 0, settings, levels: 0, work: Work::new() };
     let first = reader.next();
     let value = reader.value(first)?;
     match reader.next() {
@@ -25,7 +31,7 @@ enum Token {
     ObjectEnd,
     ArrayBegin,
     ArrayEnd,
-    Text(Vec<u8>),
+    Text(Buffer),
     Number(f64),
     Boolean(bool),
     Null,
@@ -62,20 +68,21 @@ struct Reader<'a> {
     at: usize,
     settings: &'a Settings,
     levels: i64,
-    work: Work<'a>,
+    work: Work,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     fn byte(&self, at: usize) -> u8 {
         self.text.get(at).copied().unwrap_or(0)
     }
 
-    fn rest(&self) -> &[u8] {
+    fn rest(&self) -> &'a [u8] {
         self.text.get(self.at..).unwrap_or_default()
     }
 
     fn next(&mut self) -> Found {
         while matches!(self.byte(self.at), b' ' | b'\t' | b'\n' | b'\r') {
+            self.work.charge(1);
             self.at += 1;
         }
         let at = self.at;
@@ -116,8 +123,9 @@ impl Reader<'_> {
         if is_invalid && !self.settings.decodes_invalid {
             return Token::Wrong("invalid number");
         }
-        match number::read(self.rest()) {
+        match number::read(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
             Some((number, length)) => {
+                self.work.charge(length);
                 self.at += length;
                 Token::Number(number)
             }
@@ -140,12 +148,13 @@ impl Reader<'_> {
     }
 
     fn text_token(&mut self) -> Result<Token, &'static str> {
-        let mut text = Vec::new();
+        let mut text = Buffer::default();
         self.at += 1;
         loop {
             // What needs no care is copied at once.
-            let plain = self.rest().iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | 0)).count();
-            text.extend_from_slice(self.rest().get(..plain).unwrap_or_default());
+            let plain =
+                self.work.span(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0)).or(Err(STOPPED))?;
+            text.extend(self.rest().get(..plain).unwrap_or_default()).or(Err(STOPPED))?;
             self.at += plain;
             match self.byte(self.at) {
                 b'"' => {
@@ -155,7 +164,8 @@ impl Reader<'_> {
                 0 => return Err("unexpected end of string"),
                 _ => {}
             }
-            text.push(match self.byte(self.at + 1) {
+            self.work.charge(10);
+            let unescaped = match self.byte(self.at + 1) {
                 same @ (b'"' | b'\\' | b'/') => same,
                 b'b' => 0x08,
                 b't' => b'\t',
@@ -164,12 +174,13 @@ impl Reader<'_> {
                 b'r' => b'\r',
                 b'u' => {
                     let (character, length) = self.unicode().ok_or("invalid unicode escape code")?;
-                    text.extend(character);
+                    text.extend(&character).or(Err(STOPPED))?;
                     self.at += length;
                     continue;
                 }
                 _ => return Err("invalid escape code"),
-            });
+            };
+            text.push(unescaped).or(Err(STOPPED))?;
             self.at += 2;
         }
     }
@@ -198,7 +209,7 @@ impl Reader<'_> {
     fn value(&mut self, found: Found) -> Result<Value, Failure> {
         self.work.add(20)?;
         Ok(match found {
-            (Token::Text(text), _) => Value::String(self.lua.create_string(text)?),
+            (Token::Text(text), _) => Value::String(self.lua.create_string(&*text)?),
             (Token::Number(number), _) => Value::Number(number),
             (Token::Boolean(value), _) => Value::Boolean(value),
             (Token::Null, _) => Value::NULL,
@@ -223,7 +234,7 @@ impl Reader<'_> {
                 }
                 let begin = self.next();
                 let value = self.value(begin)?;
-                table.raw_set(self.lua.create_string(key)?, value)?;
+                table.raw_set(self.lua.create_string(&*key)?, value)?;
                 match self.next() {
                     (Token::ObjectEnd, _) => break,
                     (Token::Comma, _) => found = self.next(),

@@ -1,24 +1,24 @@
 //! Values to JSON.
 
-use mlua::{Lua, Table, Value};
+use mlua::{Table, Value};
 
 use super::{Invalid, LEVELS_MAX, Settings};
-use crate::interpreter::MEMORY_BYTES_MAX;
+use crate::memory::Buffer;
+use crate::meter::Work;
 use crate::native::{Failure, kind_of};
 use crate::number;
-use crate::run::Work;
 
-pub(super) fn write(lua: &Lua, value: &Value, settings: &Settings) -> Result<Vec<u8>, Failure> {
-    let mut writer = Writer { out: Vec::new(), settings, levels: 0, work: Work::new(lua) };
+pub(super) fn write(value: &Value, settings: &Settings) -> Result<Buffer, Failure> {
+    let mut writer = Writer { out: Buffer::default(), settings, levels: 0, work: Work::new() };
     writer.value(value)?;
     Ok(writer.out)
 }
 
 struct Writer<'a> {
-    out: Vec<u8>,
+    out: Buffer,
     settings: &'a Settings,
     levels: i64,
-    work: Work<'a>,
+    work: Work,
 }
 
 fn refusal(value: &Value, reason: &str) -> Failure {
@@ -28,16 +28,12 @@ fn refusal(value: &Value, reason: &str) -> Failure {
 impl Writer<'_> {
     fn value(&mut self, value: &Value) -> Result<(), Failure> {
         self.work.add(20)?;
-        // A table may stand in itself many times over.
-        if self.out.len() > MEMORY_BYTES_MAX {
-            return Err(Failure::new("not enough memory"));
-        }
         match value {
-            Value::String(text) => self.text(&text.as_bytes()),
+            Value::String(text) => self.text(&text.as_bytes())?,
             Value::Integer(_) | Value::Number(_) => self.number(value)?,
-            Value::Boolean(value) => self.out.extend(if *value { &b"true"[..] } else { b"false" }),
-            Value::Nil => self.out.extend(b"null"),
-            value if value.is_null() => self.out.extend(b"null"),
+            Value::Boolean(value) => self.out.extend(if *value { &b"true"[..] } else { b"false" })?,
+            Value::Nil => self.out.extend(b"null")?,
+            value if value.is_null() => self.out.extend(b"null")?,
             Value::Table(table) => {
                 self.levels += 1;
                 if self.levels > self.settings.encode_levels_max.min(LEVELS_MAX) {
@@ -85,39 +81,39 @@ impl Writer<'_> {
     }
 
     fn array(&mut self, table: &Table, length: i64) -> Result<(), Failure> {
-        self.out.push(b'[');
+        self.out.push(b'[')?;
         for index in 1..=length {
             if index > 1 {
-                self.out.push(b',');
+                self.out.push(b',')?;
             }
             self.value(&table.raw_get(index)?)?;
         }
-        self.out.push(b']');
+        self.out.push(b']')?;
         Ok(())
     }
 
     fn object(&mut self, table: &Table) -> Result<(), Failure> {
-        self.out.push(b'{');
+        self.out.push(b'{')?;
         let mut is_first = true;
         for pair in table.pairs::<Value, Value>() {
             let (key, value) = pair?;
             if !is_first {
-                self.out.push(b',');
+                self.out.push(b',')?;
             }
             is_first = false;
             match &key {
-                Value::String(text) => self.text(&text.as_bytes()),
+                Value::String(text) => self.text(&text.as_bytes())?,
                 Value::Integer(_) | Value::Number(_) => {
-                    self.out.push(b'"');
+                    self.out.push(b'"')?;
                     self.number(&key)?;
-                    self.out.push(b'"');
+                    self.out.push(b'"')?;
                 }
                 other => return Err(refusal(other, "table key must be a number or string")),
             }
-            self.out.push(b':');
+            self.out.push(b':')?;
             self.value(&value)?;
         }
-        self.out.push(b'}');
+        self.out.push(b'}')?;
         Ok(())
     }
 
@@ -131,43 +127,43 @@ impl Writer<'_> {
             match self.settings.encode_invalid {
                 Invalid::Error => return Err(refusal(value, "must not be NaN or Inf")),
                 Invalid::Written if number.is_nan() => {
-                    self.out.extend(b"nan");
+                    self.out.extend(b"nan")?;
                     return Ok(());
                 }
                 Invalid::Written => {}
                 Invalid::Null => {
-                    self.out.extend(b"null");
+                    self.out.extend(b"null")?;
                     return Ok(());
                 }
             }
         }
         let digits = usize::try_from(self.settings.digits).unwrap_or(14);
-        self.out.extend(number::format(number, digits).into_bytes());
+        self.out.extend(number::format(number, digits).as_bytes())?;
         Ok(())
     }
 
-    fn text(&mut self, text: &[u8]) {
-        self.out.reserve(text.len() + 2);
-        self.out.push(b'"');
+    fn text(&mut self, text: &[u8]) -> Result<(), Failure> {
+        self.out.push(b'"')?;
         let mut rest = text;
         loop {
             // What needs no care is copied at once.
-            let is_special = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
-            let plain = rest.iter().position(is_special).unwrap_or(rest.len());
+            let is_special = |byte: u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
+            let plain = self.work.span(rest, |byte| !is_special(byte))?;
             let (copied, other) = rest.split_at(plain);
-            self.out.extend_from_slice(copied);
+            self.out.extend(copied)?;
             let Some((byte, behind)) = other.split_first() else { break };
             rest = behind;
+            self.work.charge(10);
             match byte {
-                b'"' | b'\\' | b'/' => self.out.extend([b'\\', *byte]),
-                0x08 => self.out.extend(b"\\b"),
-                b'\t' => self.out.extend(b"\\t"),
-                b'\n' => self.out.extend(b"\\n"),
-                0x0c => self.out.extend(b"\\f"),
-                b'\r' => self.out.extend(b"\\r"),
-                _ => self.out.extend(format!("\\u{byte:04x}").into_bytes()),
+                b'"' | b'\\' | b'/' => self.out.extend(&[b'\\', *byte])?,
+                0x08 => self.out.extend(b"\\b")?,
+                b'\t' => self.out.extend(b"\\t")?,
+                b'\n' => self.out.extend(b"\\n")?,
+                0x0c => self.out.extend(b"\\f")?,
+                b'\r' => self.out.extend(b"\\r")?,
+                _ => self.out.extend(format!("\\u{byte:04x}").as_bytes())?,
             }
         }
-        self.out.push(b'"');
+        self.out.push(b'"')
     }
 }

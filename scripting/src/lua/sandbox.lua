@@ -1,58 +1,32 @@
 -- What scripts see. Runs once in each interpreter, before any script.
 --
--- Lua 5.1 has no read-only tables. So scripts get empty tables in place of the real ones: reads go through to the real
--- table, writes are refused. The few functions that could write past a metatable are replaced, or what they wrote is
--- swept away before the next script.
---
--- `host` has the functions written in Rust. They raise errors as userdata: `problem` gives what scripts are to see.
+-- This file only selects and names what scripts get. Memory safety, read-only tables and all limits are enforced in C
+-- (build/edits.rs) and in Rust. `host` has the functions written in Rust.
 
-local host, strings = ...
+local host = ...
 
-local error, type, select, next, ipairs, tostring, tonumber = error, type, select, next, ipairs, tostring, tonumber
-local pcall, xpcall, rawget, rawset, rawequal, assert = pcall, xpcall, rawget, rawset, rawequal, assert
-local getmetatable, setmetatable, unpack = getmetatable, setmetatable, unpack
-local coroutine, table, math, concat = coroutine, table, math, table.concat
-
--- The `_G` of scripts.
-local face = {}
-
--- What scripts read through `face`, and what the code of a library reads instead while it is loaded.
-local globals, library = {}, {}
-
--- The real table behind each sealed one, and all sealed ones.
-local behind, sealed = {}, {}
-
-local raise = host.raise
-
-local function refuse()
-  raise("Attempt to modify a readonly table")
-end
-
--- What `getmetatable` answers for sealed tables and for strings.
-local veil = {}
-
--- Makes `empty` show `real`. Returns the metatable by which it does.
-local function seal(empty, real)
-  local view = { __index = real, __newindex = refuse, __metatable = veil }
-  behind[empty], sealed[#sealed + 1] = real, empty
-  setmetatable(empty, view)
-  return view
-end
-
-local function sealing(real)
-  local empty = {}
-  seal(empty, real)
-  return empty
-end
+local error, type, select, next, ipairs, tostring = error, type, select, next, ipairs, tostring
+local pcall, xpcall, setmetatable, concat, strings = pcall, xpcall, setmetatable, table.concat, string
+local freeze, overwrite, raise = freeze, overwrite, host.raise
 
 local function missing(_, name)
   raise("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
 end
 
-seal(veil, {})
-local view = seal(face, globals)
-setmetatable(globals, { __index = missing })
-setmetatable(library, { __index = missing })
+local strict = freeze({ __index = missing })
+
+-- The `_G` of scripts and functions, and what the code of a library sees instead while it is loaded.
+local globals, library = setmetatable({}, strict), setmetatable({}, strict)
+
+-- The environment of libraries, which shows one of those two. No script can get hold of it.
+local view = { __index = globals }
+local library_globals = freeze(setmetatable({}, view))
+
+local no_metamethods = freeze({})
+
+local function sealing(of)
+  return freeze(setmetatable(of, no_metamethods))
+end
 
 -- Raises `text` as an error reply.
 local function fail(text)
@@ -61,61 +35,21 @@ end
 
 ---------------------------------------------------------------------------------------------------- basic functions
 
-for name, value in next, {
-  _G = face, _VERSION = "Lua 5.1", assert = assert, error = error, ipairs = ipairs, next = next, rawequal = rawequal,
-  rawget = rawget, select = select, tonumber = tonumber, tostring = tostring, type = type,
-  getmetatable = getmetatable,
-} do
-  globals[name] = value
+-- Not among them: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all that reads or writes files.
+for _, name in ipairs({
+  "_VERSION", "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "rawset", "select",
+  "setmetatable", "tonumber", "tostring", "type", "unpack", "xpcall",
+}) do
+  globals[name] = _G[name]
 end
+
+globals._G = globals
 
 local function expect(kind, value, position, name)
   if type(value) ~= kind then
     local given = type(value)
     raise("bad argument #" .. position .. " to '" .. name .. "' (" .. kind .. " expected, got " .. given .. ")")
   end
-end
-
-function globals.pairs(of)
-  local real = behind[of]
-  if real then
-    local copy = {}
-    for name, value in next, real do
-      copy[name] = value
-    end
-    return next, copy, nil
-  end
-  expect("table", of, 1, "pairs")
-  return next, of, nil
-end
-
-function globals.rawset(of, name, value)
-  expect("table", of, 1, "rawset")
-  if behind[of] then
-    error("Attempt to modify a readonly table", 0)
-  end
-  return rawset(of, name, value)
-end
-
-function globals.setmetatable(of, metatable)
-  expect("table", of, 1, "setmetatable")
-  if behind[of] then
-    error("Attempt to modify a readonly table", 0)
-  end
-  return setmetatable(of, metatable)
-end
-
--- The range is checked before Lua computes with it (CVE-2025-46817).
-function globals.unpack(list, from, to)
-  expect("table", list, 1, "unpack")
-  if from == nil and to == nil then
-    return unpack(list)
-  end
-  local first, last = tonumber(from or 1), tonumber(to or 0)
-  if first and last and not (first > -1e9 and first < 1e9 and last > -1e9 and last < 1e9 and last - first < 8000) then
-    raise("too many results to unpack")
-  end
-  return unpack(list, from, to)
 end
 
 -- How much memory is used must not decide what a script does: it may be run again elsewhere.
@@ -125,14 +59,8 @@ end
 
 globals.gcinfo = globals.collectgarbage
 
--- Errors as scripts see them.
-local function seen(error)
-  return type(error) == "userdata" and host.problem(error) or error
-end
-
 -- Redis's `pcall` gives the text of errors that are tables.
 local function text_of(problem)
-  problem = seen(problem)
   if type(problem) == "table" then
     local text = problem.err
     if type(text) == "string" or type(text) == "number" then
@@ -153,32 +81,9 @@ function globals.pcall(...)
   return caught(pcall(...))
 end
 
--- While an error of the hook is handled there is no hook: a handler could run for ever.
-function globals.xpcall(of, handler)
-  return xpcall(of, function(error)
-    return host.is_stopped() and error or handler(seen(error))
-  end)
-end
-
-local coroutines = {}
-for name, value in next, coroutine do
-  coroutines[name] = value
-end
-
-local function resumed(is_done, ...)
-  if is_done then
-    return true, ...
-  end
-  return false, seen((...))
-end
-
-function coroutines.resume(...)
-  return resumed(coroutine.resume(...))
-end
-
 local compile = host.compile
 
--- Text only, and always under the one name that the interpreter keeps (CVE-2025-49844).
+-- The chunk has the script's name, so that errors in it are reported with their line.
 function globals.loadstring(text)
   if type(text) ~= "number" then
     expect("string", text, 1, "loadstring")
@@ -207,14 +112,10 @@ end
 
 ----------------------------------------------------------------------------------------------------------- libraries
 
-local maths = host.math
-for name, value in next, math do
-  maths[name] = maths[name] or value
-end
+math.random, math.randomseed = host.math.random, host.math.randomseed
 
--- The metatable of strings: the methods, and nothing that could be changed (CVE-2025-46818).
-local of_strings = getmetatable("")
-of_strings.__index, of_strings.__metatable = strings, veil
+-- All scripts share the metatable of strings (CVE-2025-46818).
+freeze(getmetatable(""))
 
 local function new_cjson()
   local library = host.new_cjson()
@@ -226,8 +127,8 @@ host.cjson.new = new_cjson
 
 globals.string = sealing(strings)
 globals.table = sealing(table)
-globals.math = sealing(maths)
-globals.coroutine = sealing(coroutines)
+globals.math = sealing(math)
+globals.coroutine = sealing(coroutine)
 globals.os = sealing({ clock = host.clock })
 globals.bit = sealing(host.bit)
 globals.struct = sealing(host.struct)
@@ -266,7 +167,7 @@ local function named_arguments(given)
         if type(flag) ~= "string" or not host.is_flag(strings.lower(flag)) then
           fail("unknown flag given")
         end
-        flags[#flags + 1] = strings.lower(flag)
+        flags[strings.lower(flag)] = true
       end
     else
       fail("unknown argument given to redis.register_function")
@@ -300,7 +201,7 @@ local function register(...)
   elseif registered[name] then
     fail("Function already exists in the library")
   end
-  registered[name] = { name = name, callback = callback, description = description, flags = flags or {} }
+  registered[name] = { callback = callback, description = description, flags = flags or {} }
 end
 
 local registry = { register_function = register, log = host.redis.log }
@@ -309,55 +210,43 @@ for name, value in next, host.redis do
     registry[name] = strings.sub(name, 1, 5) ~= "REPL_" and value or nil
   end
 end
-setmetatable(registry, { __index = missing })
-library.redis = sealing(registry)
+library.redis = freeze(setmetatable(registry, strict))
 library.server = library.redis
+
+freeze(globals)
 
 ------------------------------------------------------------------------------------------------------------- running
 
 -- Gives an error the place where it happened.
 local function place(problem)
-  problem = seen(problem)
-  if type(problem) ~= "table" then
-    problem = { err = "ERR " .. tostring(problem) }
-  end
   local source, line = host.place()
-  if source then
-    rawset(problem, "source", source)
-    rawset(problem, "line", line)
+  if type(problem) ~= "table" then
+    return { err = "ERR " .. tostring(problem), source = source, line = line }
   end
-  return problem
+  return { err = problem.err, source = source or problem.source, line = line or problem.line }
 end
 
--- What the script before has left: `table.insert` and the like write past metatables.
-local function sweep()
+-- Forgets the script before, which may have been stopped at any point.
+local function reset(keys, arguments)
   view.__index, registered = globals, nil
-  for position = 1, #sealed do
-    local empty = sealed[position]
-    if next(empty) ~= nil then
-      for name in next, empty do
-        rawset(empty, name, nil)
-      end
-    end
-  end
+  overwrite(globals, "KEYS", keys)
+  overwrite(globals, "ARGV", arguments)
 end
 
 -- Runs a script. A tail call, so that no function from here lies below the script.
 local function run(script, keys, arguments)
-  sweep()
-  globals.KEYS, globals.ARGV = keys, arguments
+  reset(keys, arguments)
   return xpcall(script, place)
 end
 
 -- Runs the code of a library. Returns what it has registered.
 local function load_library(code)
-  sweep()
-  globals.KEYS, globals.ARGV = nil, nil
+  reset()
   local functions = {}
   view.__index, registered = library, functions
   local is_done, problem = pcall(code)
   view.__index, registered = globals, nil
-  return is_done, is_done and functions or seen(problem)
+  return is_done, is_done and functions or problem
 end
 
 -- Runs one function of a library, whose code is run before: nothing lasts from one call to the next.
@@ -376,4 +265,7 @@ local function run_function(code, name, keys, arguments)
   end, place)
 end
 
-return face, run, load_library, run_function
+return {
+  globals = globals, library_globals = library_globals,
+  run_script = run, load_library = load_library, run_function = run_function, reset = reset,
+}

@@ -1,20 +1,15 @@
--- The `string` library of scripts: Lua's own, but for what uses patterns.
+-- Replaces the functions of the `string` library that use patterns, and `string.rep`.
 --
 -- Lua's matcher calls itself for each repetition of a pattern, and cannot be interrupted. The one in Rust gives the same
 -- results. What calls functions of the script stays in Lua, so that errors pass through as they are.
 
 local host = ...
 
-local type, select, tostring, tonumber, next = type, select, tostring, tonumber, next
+local type, select, tostring, tonumber = type, select, tostring, tonumber
 local string, concat, sub = string, table.concat, string.sub
 local raise, search, substitute = host.raise, host.search, host.gsub
 
-local strings = {}
-for name, value in next, string do
-  strings[name] = value
-end
-
-strings.find, strings.match, strings.rep = host.find, host.match, host.rep
+string.find, string.match, string.rep = host.find, host.match, host.rep
 
 local function text_of(name, position, value)
   if type(value) == "string" then
@@ -35,7 +30,7 @@ local function captures_of(subject, begin, stop, ...)
   return ...
 end
 
-function strings.gmatch(subject, pattern)
+function string.gmatch(subject, pattern)
   subject, pattern = text_of("gmatch", 1, subject), text_of("gmatch", 2, pattern)
   local position = 1
   local function step(begin, stop, ...)
@@ -51,9 +46,9 @@ function strings.gmatch(subject, pattern)
   end
 end
 
-strings.gfind = strings.gmatch
+string.gfind = string.gmatch
 
-function strings.gsub(subject, pattern, by, count_max)
+function string.gsub(subject, pattern, by, count_max)
   if type(by) ~= "table" and type(by) ~= "function" then
     return substitute(subject, pattern, by, count_max)
   end
@@ -90,5 +85,3 @@ function strings.gsub(subject, pattern, by, count_max)
   pieces[#pieces + 1] = sub(subject, position)
   return concat(pieces), count
 end
-
-return strings

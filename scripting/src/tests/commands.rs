@@ -131,7 +131,8 @@ fn a_table_within_itself_gives_a_reply_of_bounded_depth() {
 fn a_reply_that_would_not_end_is_refused() {
     let too_large = Err("ERR the reply of the script is too large".to_string());
     assert_eq!(eval("local t = {} for i = 1, 60 do t = {t, t} end return t"), too_large);
-    assert_eq!(eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}"), too_large);
+    let problem = eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}").unwrap_err();
+    assert!(problem.contains("result of a script may take 256 MiB"), "{problem}");
 }
 
 #[test]

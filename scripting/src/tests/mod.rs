@@ -5,4 +5,6 @@ mod driving;
 mod functions;
 mod hostile;
 mod libraries;
+mod memory;
 mod sandbox;
+mod time;

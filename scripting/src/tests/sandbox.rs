@@ -33,15 +33,33 @@ fn globals_and_libraries_are_sealed() {
 }
 
 #[test]
-fn what_gets_past_the_seals_is_gone_at_the_next_script() {
-    let litter = "table.insert(redis, 'litter') table.insert(_G, 'litter') table.sort(bit) return redis[1]";
-    let ended = run(interpreter(), script(litter), |_| Reply::Null);
-    assert_eq!(ended.result, Ok(Reply::text("litter")));
-    let look = "return tostring(rawget(redis, 1)) .. tostring(rawget(_G, 1)) .. tostring(next(_G))";
-    assert_eq!(
-        run(ended.interpreter.unwrap(), script(look), |_| Reply::Null).result,
-        Ok(Reply::text("nilnilnil"))
-    );
+fn the_table_library_cannot_write_to_libraries() {
+    for change in
+        ["table.insert(redis, 'x')", "table.insert(_G, 1, 'x')", "table.insert(getmetatable('').__index, 1)"]
+    {
+        let ended = run(interpreter(), script(change), |_| Reply::Null);
+        assert!(ended.result.unwrap_err().contains("Attempt to modify a readonly table"), "{change}");
+        let look =
+            "return tostring(rawget(redis, 1)) .. tostring(rawget(_G, 1)) .. tostring(rawget(string, 1))";
+        let next = run(ended.interpreter.unwrap(), script(look), |_| Reply::Null);
+        assert_eq!(next.result, Ok(Reply::text("nilnilnil")));
+    }
+}
+
+#[test]
+fn every_table_that_scripts_share_is_read_only() {
+    let walk = "
+        local seen, count = {[KEYS] = true, [ARGV] = true}, 0
+        local function visit(value)
+          if type(value) ~= 'table' or seen[value] then return end
+          seen[value], count = true, count + 1
+          assert(not pcall(rawset, value, 'x', 1) and not pcall(setmetatable, value, nil))
+          visit(getmetatable(value))
+          for _, field in next, value do visit(field) end
+        end
+        visit(_G) visit(getmetatable(''))
+        return count";
+    assert_eq!(eval(walk), Ok(Reply::Integer(14)));
 }
 
 #[test]
@@ -107,8 +125,24 @@ fn unpack_checks_its_range() {
         "-1/0, 5",
     ] {
         let problem = error(&format!("return unpack({{}}, {range})"));
-        assert_eq!(problem, "ERR too many results to unpack", "{range}");
+        assert_eq!(problem, "ERR user_script:1: too many results to unpack", "{range}");
     }
+    // The default end of the range is the table's length. These keys lead Lua's binary search to nearly 2^31.
+    let first = (1_u32 << 13) - 1;
+    let mut keys: Vec<u32> = (0..18).map(|shift| first << shift).collect();
+    let (mut low, high) = (first << 17, first << 18);
+    while high - low > 1 {
+        low = low.midpoint(high);
+        keys.push(low);
+    }
+    let fields: String = keys.iter().map(|key| format!("[{key}] = 1, ")).collect();
+    let sparse = format!(
+        "local function make(...) return {{{fields} ...}} end
+         local function grow(n, ...) if n == 0 then return make(...) end return grow(n - 1, {} ...) end
+         local t = grow(42) assert(#t == 2^31 - 2^18 - 1) return unpack(t, -2^18 - 7000)",
+        "1, ".repeat(195)
+    );
+    assert_eq!(error(&sparse), "ERR user_script:3: too many results to unpack");
     assert_eq!(
         text("return table.concat({unpack({'a', 'b', 'c'}, 2)}) .. select('#', unpack({}, 1, 7000))"),
         "bc7000"

@@ -1,0 +1,150 @@
+//! Gyre's changes to Lua 5.1.5. The macros that they use are defined in `native/gyre.h`.
+
+/// Replaces text in one source file. The build fails unless `find` occurs exactly `matches` times.
+pub(crate) struct Edit {
+    pub(crate) file: &'static str,
+    pub(crate) find: &'static str,
+    /// `$0` stands for `find`.
+    pub(crate) replacement: &'static str,
+    pub(crate) matches: usize,
+}
+
+const fn edit(file: &'static str, find: &'static str, replacement: &'static str) -> Edit {
+    Edit { file, find, replacement, matches: 1 }
+}
+
+impl Edit {
+    const fn times(self, matches: usize) -> Self {
+        Self { matches, ..self }
+    }
+}
+
+#[rustfmt::skip]
+pub(crate) const EDITS: &[Edit] = &[
+    edit("lua.h", "typedef struct lua_State lua_State;", "$0\n#include \"gyre.h\""),
+
+    // ---- Memory safety
+
+    // CVE-2025-46817: the number of results overflows an int.
+    edit("lbaselib.c", "i = luaL_optint(L, 2, 1);\n  e = luaL_opt(L, luaL_checkint, 3, luaL_getn(L, 1));",
+        "gyre_unpack_range(L, &i, &e);"),
+    // CVE-2025-49844: the collector can free the chunk name while the parser uses it.
+    edit("lparser.c", "luaX_setinput(L, &lexstate, z, luaS_new(L, name));",
+        "setsvalue2s(L, L->top, luaS_new(L, name)); incr_top(L);
+         luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
+    edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
+    // An index of -10000 or less names the registry or an upvalue, and mlua reads arguments and results by negative
+    // index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua gets some slots above that.
+    edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
+    edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
+        r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
+           $0
+           if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
+    // Bytecode is not verified, so it is never loaded.
+    edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
+    // lua_resume creates these strings outside of a protected call, where a failed allocation ends the process.
+    edit("lstate.c", "luaS_fix(luaS_newliteral(L, MEMERRMSG));",
+        r#"$0 luaS_fix(luaS_newliteral(L, "error in error handling"));
+           luaS_fix(luaS_newliteral(L, "C stack overflow"));
+           luaS_fix(luaS_newliteral(L, "cannot resume non-suspended coroutine"));"#),
+
+    // ---- Read-only tables
+
+    edit("lobject.h", "lu_byte lsizenode;", "lu_byte is_frozen; $0"),
+    edit("ltable.c", "t->metatable = NULL;", "$0 t->is_frozen = 0;"),
+    edit("lvm.c", "TValue *oldval = luaH_set(L, h, key);", "gyre_check_writable(L, h); $0"),
+    edit("lapi.c", "setobj2t(L, luaH_set(L, hvalue(t), L->top-2), L->top-1);", "gyre_check_writable(L, hvalue(t)); $0"),
+    edit("lapi.c", "setobj2t(L, luaH_setnum(L, hvalue(o), n), L->top-1);", "gyre_check_writable(L, hvalue(o)); $0"),
+    edit("lapi.c", "hvalue(obj)->metatable = mt;", "gyre_check_writable(L, hvalue(obj)); $0"),
+    edit("lbaselib.c", r#"{"assert", luaB_assert},"#, r#"$0 {"freeze", gyre_freeze}, {"overwrite", gyre_overwrite},"#),
+
+    // ---- Errors of functions written in Rust
+
+    edit("ldo.c", "if (n < 0)  /* yielding? */",
+        "if (n == 2 && gyre_is_raise_marker(L->top - 1)) { L->top--; luaG_errormsg(L); }
+         gyre_charge(n > 0 ? n : 0);\n$0"),
+    // mlua copies the names of the functions on the stack into its errors, which are outside of the Lua heap.
+    edit("ldebug.c", "ar->namewhat = (ci) ? getfuncname(L, ci, &ar->name) : NULL;",
+        r#"$0 if (ar->namewhat && strnlen(ar->name, GYRE_NAME_BYTES_MAX + 1) > GYRE_NAME_BYTES_MAX) ar->name = "?";"#),
+
+    // ---- Memory limits
+
+    edit("lmem.c", "block = (*g->frealloc)(g->ud, block, osize, nsize);",
+        "gyre_charge(8 + nsize / 16);
+         void *old = block;
+         $0
+         if (block == NULL && nsize > osize && gyre_grow_heap(nsize - osize))
+           block = (*g->frealloc)(g->ud, old, osize, nsize);"),
+    // A step does a fixed amount of work, so large strings become garbage much faster than they are collected.
+    edit("lgc.c", "g->gcdept += g->totalbytes - g->GCthreshold;",
+        "$0 if (g->totalbytes > g->GCthreshold + GYRE_LARGE_DEBT_BYTES) lim += 2 * (g->totalbytes - g->GCthreshold);"),
+
+    // ---- Time limits: the virtual machine
+
+    edit("lvm.c", "const Instruction i = *pc++;",
+        "$0 if (gyre_unlikely(--gyre_counters.instructions < 0)) { L->savedpc = pc; gyre_tick(L); }"),
+    edit("lvm.c", "if (ttisstring(obj) && luaO_str2d(", "if (ttisstring(obj)) gyre_charge(10 + tsvalue(obj)->len);\n$0"),
+    edit("lvm.c", "lua_number2str(s, n);", "gyre_charge(50); $0"),
+    // strcoll in the C locale orders as memcmp does, but Lua calls it once for each zero byte.
+    edit("lvm.c", "size_t lr = rs->tsv.len;", "$0 return gyre_compare(l, ll, r, lr);"),
+    edit("lvm.c", "if (b != 0) L->top = ra+b-1;", "$0 else gyre_charge(L->top - ra);"),
+    edit("lvm.c", "Protect(luaD_checkstack(L, n));", "gyre_charge(n); $0"),
+    // Finalizers, which run without `allowhook`, free memory of the host and must run even in a stopped script.
+    edit("ldo.c", "n = (*curr_func(L)->c.f)(L);", "if (L->allowhook) gyre_check(L, 20 + (L->top - L->base)); $0"),
+    edit("lfunc.c", "pp = &p->next;", "gyre_charge(1); $0"),
+    edit("ldebug.c", "for (pc = 0; pc < lastpc; pc++) {", "$0 gyre_charge(2);"),
+    edit("ldebug.c", "ci > L->base_ci; ci--) {", "$0 gyre_charge(1);"),
+
+    // ---- Time limits: strings and tables, whose hash chains a script can make arbitrarily long
+
+    edit("lstring.c", "size_t step = (l>>5)+1;", "size_t step = 1;"),
+    edit("lstring.c", "for (l1=l; l1>=step; l1-=step)", "for (l1=gyre_hash_tail(str, l, &h); l1>=step; l1-=step)"),
+    edit("lstring.c", "if (ts->tsv.len == l && (",
+        "gyre_charge(ts->tsv.hash == h ? 4 + l / 32 : 4);\nif (ts->tsv.hash == h && ts->tsv.len == l && ("),
+    edit("lstring.c", "p = next;", "$0 gyre_charge(10);"),
+    edit("ltable.c", "else n = gnext(n);", "else { gyre_charge(1); n = gnext(n); }").times(4),
+    edit("ltable.c", "othern = gnext(othern);", "{ gyre_charge(1); $0 }"),
+    edit("ltable.c", "for (i++; i < t->sizearray; i++) {", "$0 gyre_charge(1);"),
+    edit("ltable.c", "i < sizenode(t); i++) {", "$0 gyre_charge(1);"),
+    edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
+    edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
+    // Rehashing colliding keys takes quadratic time, so a stopped script abandons it and loses the table's entries.
+    edit("ltable.c", "Node *old = nold+i;",
+        "$0 gyre_charge(10);
+         if (oldhsize > GYRE_HOST_TABLE_BITS_MAX && gyre_must_stop()) {
+           luaM_freearray(L, nold, twoto(oldhsize), Node);
+           gyre_stop(L);
+         }"),
+
+    // ---- Time limits: the garbage collector
+
+    edit("lgc.c", "lua_assert(isgray(o));\n  gray2black(o);", "$0 gyre_charge(10);"),
+    edit("lgc.c", "markvalue(g, &h->array[i]);", "{ gyre_charge(2); $0 }"),
+    edit("lgc.c", "Node *n = gnode(h, i);", "$0 gyre_charge(4);").times(2),
+    edit("lgc.c", "TValue *o = &h->array[i];", "$0 gyre_charge(2);"),
+    edit("lgc.c", "lim = l->top;", "$0 gyre_charge(l->stacksize);"),
+    edit("lgc.c", "count-- > 0) {", "$0 gyre_charge(4);"),
+    edit("lgc.c", "mode && ttisstring(mode)", "$0 && tsvalue(mode)->len <= GYRE_NAME_BYTES_MAX"),
+
+    // ---- Time limits: the compiler
+
+    edit("llex.c", "ls->lastline = ls->linenumber;", "gyre_check(ls->L, 20); $0"),
+    edit("llex.c", "b->buffer[b->n++] = cast(char, c);", "gyre_charge(1); $0"),
+    edit("lcode.c", "int offset = GETARG_sBx(fs->f->code[pc]);", "gyre_charge(1); $0"),
+    edit("lparser.c", "for (i=fs->nactvar-1; i >= 0; i--) {", "gyre_charge(1 + fs->nactvar); $0"),
+
+    // ---- Time limits: the libraries. Pattern matching and string.rep are replaced in Rust.
+
+    edit("lauxlib.c", "LUALIB_API char *luaL_prepbuffer (luaL_Buffer *B) {", "$0 gyre_check(B->L, LUAL_BUFFERSIZE);"),
+    // Each of thousands of arguments can be a long string of digits.
+    edit("lauxlib.c", "lua_Number d = lua_tonumber(L, narg);", "gyre_check(L, 1); $0"),
+    edit("lauxlib.c", "lua_Integer d = lua_tointeger(L, narg);", "gyre_check(L, 1); $0"),
+    edit("lbaselib.c", "n = strtoul(s1, &s2, base);", "gyre_check(L, lua_objlen(L, 1)); $0"),
+    edit("lstrlib.c", "strfrmt = scanformat(L, strfrmt, form);", "gyre_check(L, 100); $0"),
+    edit("ltablib.c", "for (i=1; i <= n; i++) {", "$0 gyre_check(L, 4);"),
+    edit("ltablib.c", "while (lua_next(L, 1)) {", "$0 gyre_check(L, 4);").times(2),
+    edit("ltablib.c", "for (i = e; i > pos; i--) {", "$0 gyre_check(L, 4);"),
+    edit("ltablib.c", "for ( ;pos<e; pos++) {", "$0 gyre_check(L, 4);"),
+    edit("ltablib.c", "luaL_Buffer *b, int i) {", "$0 gyre_check(L, 8);"),
+    edit("ltablib.c", "static int sort_comp (lua_State *L, int a, int b) {", "$0 gyre_check(L, 8);"),
+];

@@ -1,0 +1,96 @@
+//! Compiles Lua 5.1.5: copies the sources of the `lua-src` crate to `OUT_DIR`, applies [`edits::EDITS`], and adds
+//! `native/`. See docs/decisions/lua-sandbox.md.
+
+mod edits;
+
+use std::error::Error;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// The argument with which this program runs itself to compile the unpatched sources.
+const PROBE: &str = "probe";
+
+fn main() -> Result<()> {
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    let probe = out.join(PROBE);
+    if env::args().any(|argument| argument == PROBE) {
+        let mut build = lua_src::Build::new();
+        build.out_dir(probe).target(&env::var("HOST")?).opt_level("0").debug(false);
+        return build.try_build(lua_src::Lua51).map(drop);
+    }
+    println!("cargo::rerun-if-changed=build");
+    println!("cargo::rerun-if-changed=native");
+    let patched = out.join("lua");
+    let files = patch(&find_sources(&probe)?, &patched)?;
+    compile(&patched, &files)
+}
+
+/// The directory of Lua's sources. `lua-src` has no API for it, and it differs between a registry and `cargo vendor`. So
+/// a child process lets `lua-src` compile them with `-MMD`, which makes the compiler write each source's path to a file.
+fn find_sources(probe: &Path) -> Result<PathBuf> {
+    if probe.exists() {
+        fs::remove_dir_all(probe)?;
+    }
+    let child = Command::new(env::current_exe()?).arg(PROBE).env("CFLAGS", "-MMD").output()?;
+    if !child.status.success() {
+        return Err(format!("cannot compile lua-src: {}", String::from_utf8_lossy(&child.stderr)).into());
+    }
+    for entry in fs::read_dir(probe.join("lib"))? {
+        let path = entry?.path();
+        if path.to_string_lossy().ends_with("lapi.d") {
+            // A rule for make, in which a backslash escapes a space.
+            let rule = fs::read_to_string(path)?.replace("\\ ", "\0");
+            if let Some(directory) = rule.split_whitespace().find_map(|word| word.strip_suffix("/lapi.c")) {
+                return Ok(directory.replace('\0', " ").into());
+            }
+        }
+    }
+    Err("the C compiler did not report where the sources of lua-src are; it must support -MMD".into())
+}
+
+/// Writes the edited sources to `to`. Returns the paths of the C files, sorted for a reproducible build.
+fn patch(from: &Path, to: &Path) -> Result<Vec<PathBuf>> {
+    fs::create_dir_all(to)?;
+    let mut files = Vec::new();
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let path = to.join(entry.file_name());
+        fs::write(&path, fs::read(entry.path())?)?;
+        if path.extension() == Some(OsStr::new("c")) {
+            files.push(path);
+        }
+    }
+    for edit in edits::EDITS {
+        let path = to.join(edit.file);
+        let text = fs::read_to_string(&path)?;
+        let matches = text.matches(edit.find).count();
+        if matches != edit.matches {
+            let edits::Edit { file, find, matches: expected, .. } = edit;
+            return Err(format!("{file} contains {find:?} {matches} times instead of {expected}").into());
+        }
+        fs::write(path, text.replace(edit.find, &edit.replacement.replace("$0", edit.find)))?;
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
+    let mut build = cc::Build::new();
+    build.files(files).file("native/gyre.c").include(patched).include("native").warnings(false);
+    // Lua's overflow checks assume that signed integers wrap; without this flag the optimizer deletes them.
+    build.flag("-fwrapv").define("LUA_USE_POSIX", None).flag("-Werror=implicit-function-declaration");
+    if env::var_os("CARGO_CFG_FUZZING").is_some() {
+        build.define("GYRE_ASSERTIONS", None);
+        // GCC cannot emit the coverage counters that libFuzzer reads.
+        if Command::new("clang").arg("--version").output().is_ok() {
+            build.compiler("clang").flag("-fsanitize-coverage=inline-8bit-counters,pc-table");
+        }
+    }
+    // mlua comes after this crate on the linker's command line, so its references would not select any member.
+    build.link_lib_modifier("+whole-archive").try_compile("gyre_lua")?;
+    Ok(())
+}

@@ -1,0 +1,106 @@
+/* The functions that gyre.h declares. */
+
+#include <limits.h>
+#include <stdint.h>
+#include <string.h>
+
+#define LUA_CORE
+
+#include "lua.h"
+
+#include "lauxlib.h"
+#include "ldo.h"
+#include "lgc.h"
+#include "lstate.h"
+#include "ltable.h"
+
+/* Strings up to this length hash as in Redis, so that `pairs` visits such keys in the same order. */
+#define BYTEWISE_HASH_BYTES_MAX 64
+/* The arguments and results of `unpack` together, as in Redis. */
+#define UNPACK_VALUES_MAX 8000
+
+__thread gyre_Counters gyre_counters;
+
+gyre_Counters *gyre_thread_counters(void) {
+  return &gyre_counters;
+}
+
+void gyre_pause(void) {
+  if (gyre_counters.meter)
+    gyre_counters.pause(gyre_counters.meter);
+  else
+    gyre_counters.instructions = gyre_counters.work = PTRDIFF_MAX;
+}
+
+/* Runs when the instruction counter has expired. In a stopped script it stays expired, so pcall gains nothing. */
+void gyre_tick(lua_State *L) {
+  if (!gyre_counters.is_stopped)
+    gyre_pause();
+  if (gyre_must_stop())
+    gyre_stop(L);
+}
+
+/* A memory error allocates nothing and calls no error handler. The host replaces its message. */
+void gyre_stop(lua_State *L) {
+  luaD_throw(L, LUA_ERRMEM);
+}
+
+/* Asks for a higher heap limit after an allocation of `bytes` has failed. Returns whether to retry it. */
+int gyre_grow_heap(size_t bytes) {
+  return gyre_counters.meter && gyre_counters.grow_heap(gyre_counters.meter, bytes);
+}
+
+int gyre_compare(const char *left, size_t left_length, const char *right, size_t right_length) {
+  size_t common = left_length < right_length ? left_length : right_length;
+  int order = memcmp(left, right, common);
+  gyre_charge(common / 32);
+  return order ? order : (left_length > right_length) - (left_length < right_length);
+}
+
+/*
+ * Mixes the end of a long string into `hash`, eight bytes at a time: Lua's bytewise hash of all bytes would take a
+ * millisecond per megabyte. Returns the length of the prefix that is left for the bytewise hash.
+ */
+size_t gyre_hash_tail(const char *text, size_t length, unsigned int *hash) {
+  uint64_t state = *hash, word;
+  gyre_charge(8 + length / 16);
+  if (length <= BYTEWISE_HASH_BYTES_MAX)
+    return length;
+  for (; length >= sizeof word; length -= sizeof word) {
+    memcpy(&word, text + length - sizeof word, sizeof word);
+    state = ((state << 29 | state >> 35) ^ word) * 0x9e3779b97f4a7c15u;
+  }
+  state = (state ^ state >> 32) * 0x9e3779b97f4a7c15u;
+  *hash = (unsigned int)(state >> 32);
+  return length;
+}
+
+/* Reads the range of `unpack`, and checks it before it is converted to int. The comparisons also reject NaN. */
+void gyre_unpack_range(lua_State *L, int *first, int *last) {
+  lua_Number from = luaL_optnumber(L, 2, 1);
+  lua_Number to = luaL_opt(L, luaL_checknumber, 3, (lua_Number)lua_objlen(L, 1));
+  int are_ints = from >= INT_MIN && from <= INT_MAX && to >= INT_MIN && to <= INT_MAX;
+  if (!are_ints || to - from + lua_gettop(L) >= UNPACK_VALUES_MAX)
+    luaL_error(L, "too many results to unpack");
+  *first = (int)from;
+  *last = (int)to;
+}
+
+/* freeze(table): makes the table read-only for good, and returns it. Scripts cannot reach this function. */
+int gyre_freeze(lua_State *L) {
+  luaL_checktype(L, 1, LUA_TTABLE);
+  lua_settop(L, 1);
+  hvalue(L->base)->is_frozen = 1;
+  return 1;
+}
+
+/* overwrite(table, key, value): rawset that ignores `freeze`. Scripts cannot reach this function. */
+int gyre_overwrite(lua_State *L) {
+  Table *table;
+  luaL_checktype(L, 1, LUA_TTABLE);
+  lua_settop(L, 3);
+  table = hvalue(L->base);
+  setobj2t(L, luaH_set(L, table, L->base + 1), L->base + 2);
+  luaC_barriert(L, table, L->base + 2);
+  return 0;
+}

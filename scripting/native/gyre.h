@@ -1,0 +1,64 @@
+/* What the edits of build/edits.rs call. src/meter.rs is the other side of the counters. */
+
+#ifndef gyre_h
+#define gyre_h
+
+#include <stddef.h>
+
+#ifdef GYRE_ASSERTIONS
+#include <assert.h>
+#define lua_assert(condition) assert(condition)
+#endif
+
+/* The arguments or results of one C function. */
+#define GYRE_VALUES_MAX 8500
+/* A longer function name is "?" in error messages, and a longer __mode is ignored. */
+#define GYRE_NAME_BYTES_MAX 256
+/* The collector works off an allocation above this size at once. */
+#define GYRE_LARGE_DEBT_BYTES 65536
+/* Only tables of scripts have more than 2^12 hash slots: the registry and the cache of compiled scripts do not. */
+#define GYRE_HOST_TABLE_BITS_MAX 12
+
+/*
+ * The state of the interpreter that currently runs on this thread. It is thread-local because table lookups have no
+ * lua_State. Must match `Counters` in src/meter.rs.
+ */
+typedef struct gyre_Counters {
+  ptrdiff_t instructions; /* left until the next pause */
+  ptrdiff_t work;         /* units of a few nanoseconds left until the next pause */
+  _Bool is_stopped;
+  _Bool is_protected;     /* whether mlua expects that an API call raises a memory error */
+  const void *meter;      /* NULL while no interpreter runs */
+  void (*pause)(const void *meter);
+  _Bool (*grow_heap)(const void *meter, size_t bytes);
+} gyre_Counters;
+
+extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-exec")));
+
+#define gyre_unlikely(condition) __builtin_expect(!!(condition), 0)
+
+/* Counts work, and pauses when it is due. A pause only switches stacks, so this is safe at any point. */
+#define gyre_charge(units) (gyre_unlikely((gyre_counters.work -= (ptrdiff_t)(units)) < 0) ? gyre_pause() : (void)0)
+
+#define gyre_must_stop() gyre_unlikely(gyre_counters.is_stopped && gyre_counters.is_protected)
+
+/* Counts work, and raises an error if the script was stopped. Safe wherever an allocation may fail. */
+#define gyre_check(L, units) (gyre_charge(units), gyre_must_stop() ? gyre_stop(L) : (void)0)
+
+#define gyre_check_writable(L, table) \
+  (gyre_unlikely((table)->is_frozen) ? luaG_runerror(L, "Attempt to modify a readonly table") : (void)0)
+
+/* A Rust function raises an error by returning the error and this marker: `RAISE_MARKER` in src/native.rs. */
+#define gyre_is_raise_marker(value) (ttislightuserdata(value) && pvalue(value) == (void *)1)
+
+void gyre_pause(void) __attribute__((cold));
+void gyre_tick(lua_State *L) __attribute__((cold));
+void gyre_stop(lua_State *L) __attribute__((cold));
+int gyre_grow_heap(size_t bytes);
+int gyre_compare(const char *left, size_t left_length, const char *right, size_t right_length);
+size_t gyre_hash_tail(const char *text, size_t length, unsigned int *hash);
+void gyre_unpack_range(lua_State *L, int *first, int *last);
+int gyre_freeze(lua_State *L);
+int gyre_overwrite(lua_State *L);
+
+#endif

@@ -1,0 +1,201 @@
+//! The memory of a script: its Lua heap and its buffers outside of Lua, both drawn from the node's budget.
+
+use std::fmt::{self, Display, Formatter};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use gyre_protocol::{MemoryBudget, Reservation};
+
+use crate::meter::{Meter, SLICE_BYTES, Work};
+use crate::native::Failure;
+
+/// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the sum of its buffers: output
+/// of library functions, arguments and replies of commands, log lines and the result.
+pub const MEMORY_BYTES_MAX: usize = 256 << 20;
+
+/// What a script uses without drawing on the budget, so that small scripts run while the budget is exhausted.
+const FREE_BYTES: usize = 512 << 10;
+/// The heap limit and the reservation change in multiples of this.
+const STEP_BYTES: usize = 64 << 10;
+/// A [`Buffer`] doubles up to this size. Above it, it grows by a quarter, so that little of the limit is left unused.
+const DOUBLING_BYTES_MAX: usize = 1 << 20;
+
+/// The limit that a script has reached.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shortage {
+    Heap,
+    Buffers,
+    Budget,
+}
+
+impl Display for Shortage {
+    fn fmt(&self, to: &mut Formatter<'_>) -> fmt::Result {
+        let mib = MEMORY_BYTES_MAX >> 20;
+        match self {
+            Self::Heap => {
+                write!(to, "the Lua values of a script may take {mib} MiB; process less data per call")
+            }
+            Self::Buffers => write!(
+                to,
+                "the buffers, command arguments and result of a script may take {mib} MiB; process less data per call"
+            ),
+            Self::Budget => {
+                to.write_str("this node's memory budget for requests in progress is exhausted; retry later")
+            }
+        }
+    }
+}
+
+/// What one interpreter has reserved.
+pub(crate) struct Account {
+    heap_bytes: usize,
+    buffer_bytes: usize,
+    reservation: Reservation,
+}
+
+impl Account {
+    pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self { heap_bytes: 0, buffer_bytes: 0, reservation: budget.reservation() }
+    }
+
+    /// The size up to which the heap may grow without a new reservation.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.heap_bytes
+    }
+
+    /// Raises the heap's share to at least `total_bytes`.
+    pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), Shortage> {
+        if total_bytes <= self.heap_bytes {
+            return Ok(());
+        }
+        if total_bytes > MEMORY_BYTES_MAX {
+            return Err(Shortage::Heap);
+        }
+        self.resize(total_bytes.next_multiple_of(STEP_BYTES), self.buffer_bytes)
+    }
+
+    /// Lowers the heap's share to about `total_bytes`, if it is larger.
+    pub(crate) fn shrink_heap(&mut self, total_bytes: usize) {
+        self.shrink(self.heap_bytes.min(total_bytes.next_multiple_of(STEP_BYTES)), self.buffer_bytes);
+    }
+
+    pub(crate) fn grow_buffers(&mut self, bytes: usize) -> Result<(), Shortage> {
+        match self.buffer_bytes.saturating_add(bytes) {
+            total if total > MEMORY_BYTES_MAX => Err(Shortage::Buffers),
+            total => self.resize(self.heap_bytes, total),
+        }
+    }
+
+    pub(crate) fn shrink_buffers(&mut self, bytes: usize) {
+        self.shrink(self.heap_bytes, self.buffer_bytes - bytes);
+    }
+
+    fn shrink(&mut self, heap_bytes: usize, buffer_bytes: usize) {
+        self.resize(heap_bytes, buffer_bytes).expect("returning memory to the budget cannot fail");
+    }
+
+    fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), Shortage> {
+        // The first step of buffers is part of the free amount, so that small buffers never touch the shared counter.
+        let needed = (heap_bytes + buffer_bytes / STEP_BYTES * STEP_BYTES).saturating_sub(FREE_BYTES);
+        let held = self.reservation.bytes();
+        if needed > held {
+            self.reservation.grow(needed - held).map_err(|_| Shortage::Budget)?;
+        } else if needed < held {
+            self.reservation.shrink(held - needed);
+        }
+        (self.heap_bytes, self.buffer_bytes) = (heap_bytes, buffer_bytes);
+        Ok(())
+    }
+}
+
+/// Memory outside of the Lua heap that counts against the running script until the lease is dropped.
+#[derive(Default)]
+pub(crate) struct Lease {
+    bytes: usize,
+}
+
+impl Lease {
+    /// Reserves `bytes` more. Call it before allocating them. A failure stops the script.
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+        Meter::current(|meter| meter.reserve_buffer(bytes))?;
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// A copy of `bytes` that the lease pays for.
+    pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+        self.grow(bytes.len())?;
+        copy(bytes)
+    }
+
+    /// Makes room for `count` more items in `items`, and pays for the added capacity.
+    #[inline]
+    pub(crate) fn reserve<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), Failure> {
+        if count <= items.capacity() - items.len() { Ok(()) } else { self.enlarge(items, count) }
+    }
+
+    fn enlarge<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), Failure> {
+        let old = items.capacity();
+        let added = if old * size_of::<T>() < DOUBLING_BYTES_MAX { old } else { old / 4 };
+        let new = items.len().saturating_add(count).max(old + added).max(64 / size_of::<T>());
+        self.grow((new - old).saturating_mul(size_of::<T>()))?;
+        items.reserve_exact(new - items.len());
+        Ok(())
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            Meter::current(|meter| meter.release_buffer(self.bytes));
+        }
+    }
+}
+
+/// The output of a library function, within the script's time and memory limits.
+#[derive(Default)]
+pub(crate) struct Buffer {
+    bytes: Vec<u8>,
+    lease: Lease,
+}
+
+impl Buffer {
+    /// The bytes so far, with capacity for `count` more. The caller must not add more than that.
+    #[inline]
+    pub(crate) fn spare(&mut self, count: usize) -> Result<&mut Vec<u8>, Failure> {
+        self.lease.reserve(&mut self.bytes, count)?;
+        Ok(&mut self.bytes)
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, byte: u8) -> Result<(), Failure> {
+        self.spare(1).map(|bytes| bytes.push(byte))
+    }
+
+    #[inline]
+    pub(crate) fn extend(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        append(self.spare(bytes.len())?, bytes)
+    }
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Copies `bytes`, with pauses. The caller has reserved the memory.
+pub(crate) fn copy(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+    let mut copy = Vec::with_capacity(bytes.len());
+    append(&mut copy, bytes)?;
+    Ok(copy)
+}
+
+fn append(to: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {
+    bytes.chunks(SLICE_BYTES).try_for_each(|slice| {
+        to.extend_from_slice(slice);
+        Work::new().add_bytes(slice.len())
+    })
+}

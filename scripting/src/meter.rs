@@ -1,0 +1,316 @@
+//! Measures the time and memory of the running script, and pauses or stops it.
+//!
+//! The patched Lua (`native/gyre.h`) and the libraries in Rust count down the same thread-local [`Counters`]. When one
+//! expires, the interpreter's stack is suspended. That does not touch the Lua state, so it is safe even in the middle of
+//! a garbage collection. Stopping raises an error, so it takes effect at the next instruction or checked loop.
+//!
+//! This is the only module of the crate with unsafe code.
+
+use std::cell::{Cell, RefCell};
+use std::ffi::c_void;
+use std::ptr;
+use std::sync::Arc;
+
+use corosensei::Yielder;
+use gyre_protocol::{MemoryBudget, Reply};
+use mlua::Lua;
+
+use crate::fiber::{Given, Taken};
+use crate::memory::{Account, Shortage};
+use crate::native::Failure;
+
+/// Instructions between two pauses: about a millisecond.
+const PAUSE_INSTRUCTIONS: isize = 100_000;
+/// Units of [`Work`] between two pauses: about a millisecond.
+const PAUSE_WORK: isize = 200_000;
+/// Bytes that a scan or a hash processes between two checks.
+pub(crate) const SLICE_BYTES: usize = 64 << 10;
+
+/// `gyre_Counters` of `native/gyre.h`, which documents the fields.
+#[repr(C)]
+struct Counters {
+    instructions: Cell<isize>,
+    work: Cell<isize>,
+    is_stopped: Cell<bool>,
+    is_protected: Cell<bool>,
+    meter: Cell<*const c_void>,
+    pause: Cell<Option<extern "C" fn(&Meter<'_>)>>,
+    grow_heap: Cell<Option<extern "C" fn(&Meter<'_>, usize) -> bool>>,
+}
+
+// SAFETY: the counters are zero-initialized, live as long as the thread, and are not `Sync`.
+#[expect(unsafe_code, reason = "declares functions of native/gyre.c")]
+unsafe extern "C" {
+    safe fn gyre_thread_counters() -> &'static Counters;
+    safe fn gyre_pause();
+}
+
+/// The limits of one interpreter, and its channel to the caller.
+pub(crate) struct Meter<'a> {
+    lua: &'a Lua,
+    yielder: &'a Yielder<Given, Taken>,
+    counters: &'static Counters,
+    account: RefCell<Account>,
+    /// Whether a call is in progress. There are no pauses while Lua starts.
+    is_running: Cell<bool>,
+    /// The error reply of a script that must end.
+    stop_reason: RefCell<Option<String>>,
+    is_out_of_memory: Cell<bool>,
+    now_ms: Cell<u64>,
+}
+
+impl Meter<'_> {
+    /// Runs `body` with a meter installed for `lua`. Must be called on the stack that `yielder` belongs to.
+    pub(crate) fn install<T>(
+        lua: &Lua,
+        yielder: &Yielder<Given, Taken>,
+        budget: &Arc<MemoryBudget>,
+        body: impl FnOnce(&Meter<'_>) -> T,
+    ) -> T {
+        extern "C" fn pause(meter: &Meter<'_>) {
+            meter.pause();
+        }
+        extern "C" fn grow_heap(meter: &Meter<'_>, bytes: usize) -> bool {
+            meter.reserve_heap(bytes).is_ok()
+        }
+        let counters = gyre_thread_counters();
+        let meter = Meter {
+            lua,
+            yielder,
+            counters,
+            account: RefCell::new(Account::new(budget)),
+            is_running: Cell::new(false),
+            stop_reason: RefCell::new(None),
+            is_out_of_memory: Cell::new(false),
+            now_ms: Cell::new(0),
+        };
+        counters.pause.set(Some(pause));
+        counters.grow_heap.set(Some(grow_heap));
+        counters.is_protected.set(false);
+        counters.meter.set(ptr::from_ref(&meter).cast());
+        body(&meter)
+    }
+
+    /// Calls `action` with the meter of the interpreter that runs on this thread.
+    ///
+    /// # Panics
+    /// The caller is not on an interpreter's stack.
+    pub(crate) fn current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
+        let meter = gyre_thread_counters().meter.get().cast::<Meter<'_>>();
+        // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is dropped. So it
+        // is either null or points into a frame of `install` below this one.
+        #[expect(unsafe_code, reason = "C code and buffers cannot borrow the meter")]
+        let meter = unsafe { meter.as_ref() };
+        action(meter.expect("only code on an interpreter's stack is metered"))
+    }
+
+    /// Starts to measure a call whose `os.clock` begins at `now_ms`.
+    pub(crate) fn begin(&self, now_ms: u64) {
+        self.counters.instructions.set(PAUSE_INSTRUCTIONS);
+        self.counters.work.set(PAUSE_WORK);
+        self.is_running.set(true);
+        self.is_out_of_memory.set(false);
+        self.now_ms.set(now_ms);
+    }
+
+    /// Ends the call and returns its memory to the budget. Returns the error reply if the script was stopped.
+    pub(crate) fn end(&self) -> Option<String> {
+        self.is_running.set(false);
+        self.counters.is_stopped.set(false);
+        self.account.borrow_mut().shrink_heap(0);
+        self.stop_reason.take()
+    }
+
+    /// `os.clock` in milliseconds. It depends only on the number of instructions, so a retry sees the same values.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now_ms.get()
+    }
+
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        self.is_out_of_memory.get()
+    }
+
+    /// Returns control to the caller. Other interpreters use the thread's counters until this one is resumed.
+    pub(crate) fn suspend(&self, taken: Taken) -> Given {
+        let Counters { instructions, work, is_stopped, is_protected, meter, .. } = self.counters;
+        let saved = (instructions.get(), work.get(), is_stopped.take(), is_protected.take());
+        let own = meter.replace(ptr::null());
+        let given = self.yielder.suspend(taken);
+        meter.set(own);
+        instructions.set(saved.0);
+        work.set(saved.1);
+        is_stopped.set(saved.2);
+        is_protected.set(saved.3);
+        given
+    }
+
+    /// Has the caller run a command.
+    pub(crate) fn call(&self, words: Vec<Vec<u8>>) -> Result<Reply, Failure> {
+        Work::new().add(0)?;
+        self.accept(self.suspend(Taken::Call(words))).ok_or(Failure::Stopped)
+    }
+
+    fn pause(&self) {
+        let Counters { instructions, work, is_stopped, .. } = self.counters;
+        work.set(PAUSE_WORK);
+        if instructions.get() < 0 && !is_stopped.get() {
+            instructions.set(PAUSE_INSTRUCTIONS);
+            self.now_ms.set(self.now_ms.get().saturating_add(1));
+        }
+        if !self.is_running.get() {
+            return;
+        }
+        // The collector may have freed memory that other scripts need. A prepaid reservation is still to be used.
+        if self.counters.is_protected.get() {
+            self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
+            self.apply_heap_limit();
+        }
+        self.accept(self.suspend(Taken::Pause));
+    }
+
+    /// The reply in `given`, or `None` if it stops the script.
+    fn accept(&self, given: Given) -> Option<Reply> {
+        match given {
+            Given::Reply(reply) => return Some(reply),
+            Given::GoOn => return Some(Reply::Null),
+            Given::Stop(text) => self.stop(text),
+            Given::Call(_) | Given::End => self.stop("ERR the script was given up".to_string()),
+        }
+        None
+    }
+
+    fn stop(&self, reason: String) {
+        self.stop_reason.borrow_mut().get_or_insert(reason);
+        self.counters.is_stopped.set(true);
+        self.counters.instructions.set(0);
+        self.counters.work.set(PAUSE_WORK);
+    }
+
+    /// A lack of memory stops the script. If `pcall` could catch it, a script's result would depend on other requests.
+    fn fail(&self, shortage: Shortage) -> Failure {
+        self.is_out_of_memory.set(true);
+        self.stop(format!("ERR not enough memory: {shortage}"));
+        Failure::Stopped
+    }
+
+    /// Reserves what the heap holds now and `bytes` more. Does not stop the script if that fails.
+    pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), Shortage> {
+        self.account.borrow_mut().grow_heap(self.lua.used_memory().saturating_add(bytes))?;
+        self.apply_heap_limit();
+        Ok(())
+    }
+
+    fn reserve_heap(&self, bytes: usize) -> Result<(), Failure> {
+        self.try_reserve_heap(bytes).map_err(|shortage| self.fail(shortage))
+    }
+
+    pub(crate) fn reserve_buffer(&self, bytes: usize) -> Result<(), Failure> {
+        let reserved = self.account.borrow_mut().grow_buffers(bytes);
+        reserved.map_err(|shortage| self.fail(shortage))
+    }
+
+    pub(crate) fn release_buffer(&self, bytes: usize) {
+        self.account.borrow_mut().shrink_buffers(bytes);
+    }
+
+    /// Runs `action` with each allocation checked against the limits. Compilation and script code must run in here.
+    pub(crate) fn protected<T>(&self, action: impl FnOnce() -> T) -> T {
+        self.with_protection(true, action)
+    }
+
+    /// Reserves `bytes` of heap and runs `action`, which allocates about that much, without a check of each allocation.
+    /// This is faster, because mlua then makes no protected call for each value.
+    pub(crate) fn prepaid<T>(
+        &self,
+        bytes: usize,
+        action: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.reserve_heap(bytes)?;
+        self.with_protection(false, action)
+    }
+
+    fn with_protection<T>(&self, is_protected: bool, action: impl FnOnce() -> T) -> T {
+        let set = |is_protected: bool| {
+            self.counters.is_protected.set(is_protected);
+            self.set_limit(if is_protected { self.account.borrow().heap_bytes().max(1) } else { 0 });
+        };
+        let was_protected = self.counters.is_protected.get();
+        set(is_protected);
+        let result = action();
+        set(was_protected);
+        result
+    }
+
+    fn apply_heap_limit(&self) {
+        if self.counters.is_protected.get() {
+            self.set_limit(self.account.borrow().heap_bytes().max(1));
+        }
+    }
+
+    /// Zero means no limit.
+    fn set_limit(&self, bytes: usize) {
+        self.lua.set_memory_limit(bytes).expect("the state uses mlua's allocator");
+    }
+}
+
+impl Drop for Meter<'_> {
+    fn drop(&mut self) {
+        self.counters.meter.set(ptr::null());
+        self.counters.is_stopped.set(false);
+    }
+}
+
+/// Counts the work of a function in Rust, in units of a few nanoseconds.
+#[derive(Clone, Copy)]
+pub(crate) struct Work(&'static Counters);
+
+impl Work {
+    pub(crate) fn new() -> Self {
+        Self(gyre_thread_counters())
+    }
+
+    /// Counts `units`, and pauses the script when that is due.
+    #[inline]
+    pub(crate) fn charge(self, units: usize) {
+        let left = self.0.work.get().saturating_sub_unsigned(units);
+        self.0.work.set(left);
+        if left < 0 {
+            gyre_pause();
+        }
+    }
+
+    /// Like [`Work::charge`], and fails if the script was stopped.
+    #[inline]
+    pub(crate) fn add(self, units: usize) -> Result<(), Failure> {
+        self.charge(units);
+        if self.0.is_stopped.get() { Err(Failure::Stopped) } else { Ok(()) }
+    }
+
+    /// Counts copying or comparing `bytes`.
+    #[inline]
+    pub(crate) fn add_bytes(self, bytes: usize) -> Result<(), Failure> {
+        self.add(1 + bytes / 16)
+    }
+
+    /// The length of the longest prefix of `bytes` in which all satisfy `predicate`.
+    #[inline]
+    pub(crate) fn span(self, bytes: &[u8], predicate: impl Fn(u8) -> bool) -> Result<usize, Failure> {
+        let mut length = 0;
+        for slice in bytes.chunks(SLICE_BYTES) {
+            let count = slice.iter().position(|byte| !predicate(*byte)).unwrap_or(slice.len());
+            length += count;
+            self.add(1 + count / 2)?;
+            if count < slice.len() {
+                break;
+            }
+        }
+        Ok(length)
+    }
+
+    /// `bytes` up to the first zero, as C reads a string.
+    pub(crate) fn until_zero(self, bytes: &[u8]) -> &[u8] {
+        let length = memchr::memchr(0, bytes).unwrap_or(bytes.len());
+        self.charge(length / 16);
+        bytes.get(..length).unwrap_or_default()
+    }
+}

@@ -1,0 +1,185 @@
+//! All memory that a script causes counts against its limits and against the node's budget.
+
+use std::sync::Arc;
+
+use gyre_protocol::{MemoryBudget, Reply};
+
+use crate::testing::{error, eval, run, script};
+use crate::{Call, Code, Ended, Input, Interpreter, Running, Source, Step};
+
+const MIB: usize = 1 << 20;
+const EXHAUSTED: &str =
+    "ERR not enough memory: this node's memory budget for requests in progress is exhausted; retry later";
+/// A string of 512 KiB, and a list that holds it 1,000 times.
+const LARGE: &str = "local s = ('x'):rep(2^19) local t = {} for i = 1, 1000 do t[i] = s end";
+
+fn drawing_on(budget: &Arc<MemoryBudget>) -> Interpreter {
+    Interpreter::new("7.4.0", budget).unwrap()
+}
+
+/// Runs `text`. Each command replies with another string of 512 KiB.
+fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> Ended {
+    let mut count = 0_u64;
+    run(drawing_on(budget), script(text), |_| {
+        count += 1;
+        Reply::Bulk(count.to_le_bytes().repeat(MIB / 16))
+    })
+}
+
+fn until_call(mut running: Running) -> Running {
+    while matches!(running.resume(Input::GoOn), Step::Pause) {}
+    running
+}
+
+#[test]
+fn everything_that_a_script_allocates_draws_on_the_budget() {
+    let budget = MemoryBudget::new(8 * MIB);
+    for text in [
+        "return #s:gsub('.+', ('%0'):rep(100))",
+        "return #s:gsub('x', 'a long replacement, a long replacement')",
+        "return #s:rep(100)",
+        "return #('%s'):rep(100):format(unpack(t))",
+        "return #table.concat(t)",
+        "return #struct.pack(('c0'):rep(100), unpack(t))",
+        "return #cjson.encode(t)",
+        "return #cjson.decode('[' .. ('[],'):rep(2^18) .. '1]')",
+        "return #cmsgpack.pack(t)",
+        "redis.call('echo', unpack(t, 1, 100))",
+        "for i = 1, 100 do t[i] = redis.call('get') end",
+        "return {unpack(t, 1, 100)}",
+        "for i = 1, 1000 do t[i] = {ok = s} end return t",
+        "for i = 1, 1000 do t[i] = {err = s} end return t",
+        "for i = 1, 1000 do t[i] = {big_number = s} end return t",
+        "for i = 1, 1000 do t[i] = {verbatim_string = {format = 'txt', string = s}} end return t",
+        "t = {} for _ = 1, 20 do t = {t, t} end return t",
+        "t = {} for _ = 1, 20 do t = {map = {a = t, b = t}} end return t",
+        "for i = 1, 100 do t[i] = select(2, pcall(function() return _G[i .. s] end)) end",
+        "loadstring(('x = {} '):rep(2^19))",
+        "error(setmetatable({}, {__index = function() return s:rep(100) end}))",
+        // An error that a script could catch would make its result depend on other requests.
+        "pcall(string.rep, s, 100) return 1",
+        "coroutine.resume(coroutine.create(function() return table.concat(t) end)) return 1",
+    ] {
+        let ended = run_within(&budget, &format!("{LARGE} {text}"));
+        assert_eq!(ended.result.err().as_deref(), Some(EXHAUSTED), "{text}");
+        assert_eq!(budget.used_bytes(), 0, "{text}");
+    }
+    let call = Call { arguments: vec![vec![0; 9 * MIB]], ..script("return 1") };
+    assert_eq!(run(drawing_on(&budget), call, |_| Reply::Null).result, Err(EXHAUSTED.to_string()));
+}
+
+#[test]
+fn one_script_cannot_take_all_of_a_large_budget() {
+    let problem = error(&format!("{LARGE} redis.call('echo', unpack(t))"));
+    assert!(
+        problem.starts_with("ERR not enough memory: the buffers") && problem.contains("256 MiB"),
+        "{problem}"
+    );
+}
+
+#[test]
+fn garbage_is_collected_as_fast_as_large_strings_are_made() {
+    let budget = MemoryBudget::new(8 * MIB);
+    for text in ["local _ = redis.call('get')", "local _ = s .. i", "pcall(function() return _G[s .. i] end)"]
+    {
+        let ended = run_within(&budget, &format!("{LARGE} for i = 1, 100 do {text} end return 1"));
+        assert_eq!(ended.result, Ok(Reply::Integer(1)), "{text}");
+    }
+}
+
+#[test]
+fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
+    let budget = MemoryBudget::new(16 * MIB);
+    let holding =
+        "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
+    // This interpreter's garbage alone is more than a script may use without the budget.
+    let used = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
+    let first = until_call(drawing_on(&budget).begin(script(holding)));
+    assert!(budget.used_bytes() > 9 * MIB);
+    assert_eq!(run_within(&budget, holding).result, Err(EXHAUSTED.to_string()));
+
+    let mut rest = budget.reservation();
+    while rest.grow(1024).is_ok() {}
+    let small = "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
+    for interpreter in [used, drawing_on(&budget)] {
+        assert_eq!(run(interpreter, script(small), |_| Reply::Integer(1)).result, Ok(Reply::Integer(1)));
+    }
+    drop((first, rest));
+    assert_eq!(budget.used_bytes(), 0);
+    assert_eq!(run_within(&budget, holding).result, Ok(Reply::Integer(20)));
+}
+
+#[test]
+fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
+    let budget = MemoryBudget::new(64 * MIB);
+    let call = Call { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
+    let idle = run(drawing_on(&budget), call, |_| Reply::Null).interpreter.unwrap();
+    assert_eq!(budget.used_bytes(), 0);
+    // A running script reserves the whole heap, so this shows what the interpreter has kept.
+    let _running = until_call(idle.begin(script("redis.call('wait')")));
+    assert!(budget.used_bytes() < MIB, "{}", budget.used_bytes());
+}
+
+#[test]
+fn logs_and_messages_are_bounded() {
+    let budget = MemoryBudget::new(16 * MIB);
+    let ended =
+        run_within(&budget, &format!("{LARGE} redis.log(0, unpack(t)) for _ = 1, 9 do redis.log(0, s) end"));
+    assert_eq!((ended.result, ended.logs.len()), (Ok(Reply::Null), 2));
+    for text in [
+        "error(s)",
+        "error({err = s})",
+        "return _G[s]",
+        "error(redis.error_reply(s))",
+        "assert(loadstring('1' .. s))",
+    ] {
+        let problem =
+            run_within(&MemoryBudget::new(64 * MIB), &format!("local s = ('x'):rep(2^21) {text}")).result;
+        assert!((MIB..MIB + 200).contains(&problem.unwrap_err().len()), "{text}");
+    }
+    assert!(error("return {ok = ('x'):rep(2^21)}").contains("return a string instead"));
+    assert!(error(&format!("#!lua {}\nreturn 1", "flags= ".repeat(MIB))).contains("Invalid script shebang"));
+}
+
+#[test]
+fn a_library_cannot_multiply_a_description() {
+    let text = "#!lua name=lib
+        local s = ('x'):rep(2^19)
+        for i = 1, 1000 do redis.register_function{function_name = 'f' .. i, callback = function() end, description = s} end";
+    let call = Call::new(Code::Library(Source::new(text.as_bytes())));
+    let ended = run(drawing_on(&MemoryBudget::new(8 * MIB)), call, |_| Reply::Null);
+    assert!(ended.result.unwrap_err().ends_with("split the library"));
+}
+
+#[test]
+fn more_values_than_the_stack_holds_are_an_error() {
+    let strings = "local t = {} for i = 1, 7999 do t[i] = 'v' .. i end";
+    for count in [7800, 7900, 7990, 7999] {
+        for function in ["redis.call", "redis.log", "cmsgpack.pack", "bit.bor", "string.char"] {
+            let text = format!("{strings} pcall(function() {function}(unpack(t, 1, {count})) end) return 1");
+            assert_eq!(eval(&text), Ok(Reply::Integer(1)), "{function} with {count}");
+        }
+    }
+}
+
+#[test]
+fn ten_thousand_values_do_not_reach_the_registry() {
+    let spread = format!(
+        "local function spread(n, f, ...) if n == 0 then return f(...) end return spread(n - 1, f, {} ...) end",
+        "1, ".repeat(100)
+    );
+    assert!(error(&format!("{spread} return spread(101, cmsgpack.pack)")).ends_with("(too many arguments)"));
+    assert!(
+        error(&format!("{spread} return spread(100, function(...) return 1, ... end)"))
+            .ends_with("(too many results)")
+    );
+}
+
+#[test]
+fn arguments_stay_reserved_while_their_conversion_pauses() {
+    let budget = MemoryBudget::new(64 * MIB);
+    let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
+    let mut running = drawing_on(&budget).begin(Call { arguments, ..script("return 1") });
+    assert!(matches!(running.resume(Input::GoOn), Step::Pause));
+    assert!(budget.used_bytes() > 31 * MIB, "{}", budget.used_bytes());
+}

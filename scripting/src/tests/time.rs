@@ -1,0 +1,172 @@
+//! Every operation that can run long pauses, and can be stopped. The tests count pauses, and never read a clock.
+
+use gyre_protocol::Reply;
+
+use crate::testing::{interpreter, script};
+use crate::{Call, Input, Running, Step};
+
+/// Values for the operations below. `redis.call` marks the end of the setup.
+const SETUP: &str = "
+    local s, zeros, digits = ('x'):rep(2^22), ('\\0'):rep(2^22), ('1'):rep(2^22)
+    local other, open, json = s .. 'y', ('('):rep(2^22), '\"' .. s .. '\"'
+    local list = {} for i = 1, 2^17 do list[i] = i end
+    local holes = {} for i = 1, 2^18 do holes[i] = i end for i = 1, 2^18 do holes[i] = nil end
+    local few = {} for i = 1, 7000 do few[i] = i end
+";
+
+/// Runs `call` up to its first command.
+fn after_setup(call: Call) -> Running {
+    let mut running = interpreter().begin(call);
+    loop {
+        match running.resume(Input::GoOn) {
+            Step::Pause => {}
+            Step::Call(_) => return running,
+            Step::Done(ended) => panic!("{:?}", ended.result),
+        }
+    }
+}
+
+fn pauses_until_done(running: &mut Running, input: impl Fn() -> Input) -> (usize, Result<Reply, String>) {
+    for pauses in 0..10_000 {
+        if let Step::Done(ended) = running.resume(input()) {
+            return (pauses, ended.result);
+        }
+    }
+    panic!("the script does not end");
+}
+
+#[test]
+fn a_few_instructions_that_do_much_work_pause() {
+    let operations = [
+        "local _ = s .. 'z'",
+        "local _ = s < other",
+        "local _ = zeros <= zeros",
+        "local _ = digits + 0",
+        "tonumber(digits)",
+        "tonumber(digits, 16)",
+        "s:upper()",
+        "s:reverse()",
+        "s:sub(2)",
+        "s:rep(2)",
+        "s:find('y', 1, true)",
+        "s:find(other)",
+        "s:match('^x*')",
+        "open:match('^%b()')",
+        "('y'):gsub('y', s)",
+        "('%q'):format(s)",
+        "table.concat(list)",
+        "table.insert(list, 1, 0)",
+        "table.remove(list, 1)",
+        "table.maxn(list)",
+        "table.foreach(list, math.randomseed)",
+        "table.foreachi(list, getmetatable)",
+        "next(holes)",
+        "for _ = 1, 20 do unpack(few) end",
+        "redis.sha1hex(s)",
+        "cjson.encode(s)",
+        "cjson.decode(json)",
+        "cmsgpack.pack(s)",
+        "struct.pack('c0', s)",
+        "pcall(struct.unpack, 's', s)",
+        "pcall(struct.size, 'c' .. digits)",
+        "loadstring(s)",
+        "pcall(error, s)",
+    ];
+    // One script for all, because the setup takes longer than the operations.
+    let loops =
+        operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
+    let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
+    let mut pauses_until_call = |reply: Reply| {
+        let (mut step, mut pauses) = (running.resume(Input::Reply(reply)), 0);
+        while matches!(step, Step::Pause) {
+            (step, pauses) = (running.resume(Input::GoOn), pauses + 1);
+        }
+        assert!(matches!(step, Step::Call(_)), "{step:?}");
+        pauses
+    };
+    for operation in operations {
+        let mut pauses = 0;
+        let has_paused = (0..8).any(|_| {
+            pauses += pauses_until_call(Reply::Integer(1));
+            pauses >= 3
+        });
+        assert!(has_paused, "{operation}: {pauses} pauses");
+        pauses_until_call(Reply::Null);
+    }
+}
+
+#[test]
+fn a_single_call_that_runs_for_hours_is_stopped_wherever_it_is_made() {
+    let calls = [
+        "string.find(('('):rep(2^20), '%b()')",
+        "string.find(('a'):rep(2^20), '[' .. ('b'):rep(2^20) .. ']')",
+        "string.find(('a'):rep(2^21), ('a'):rep(2^20) .. 'b', 1, true)",
+        "string.find(('a'):rep(2^20), '^(a*)%1*b')",
+        "string.gsub(('a'):rep(2^20), '(b?)', ('%1'):rep(2^19))",
+        "table.insert({}, -2147483647, 1)",
+        "local s, t = ('x'):rep(2^20), {} for i = 1, 2^14 do t[i] = s end table.sort(t)",
+        "local s, t = ('0'):rep(2^20), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
+        "local s, t = ('0'):rep(2^20), {} for i = 1, 7000 do t[i] = s end string.char(unpack(t))",
+        "loadstring('return x' .. (' or x'):rep(60000))",
+        // Each coroutine ends before a counter of its own instructions would expire.
+        "local function f(n) if n > 0 then for _ = 1, 9 do coroutine.wrap(f)(n - 1) end end end f(50)",
+    ];
+    let places = [
+        "f()",
+        "while true do pcall(f) end",
+        "xpcall(error, f)",
+        "while true do coroutine.resume(coroutine.create(f)) end",
+        "return setmetatable({}, {__index = f}).x",
+        "table.sort({1, 2, 3}, f)",
+        "error(setmetatable({}, {__index = f}))",
+        "load(f)",
+    ];
+    for call in calls {
+        for place in places {
+            let mut running =
+                after_setup(script(&format!("local function f() {call} end redis.call('go') {place}")));
+            for _ in 0..20 {
+                assert!(matches!(running.resume(Input::GoOn), Step::Pause), "{call} in {place}");
+            }
+            let (pauses, result) = pauses_until_done(&mut running, || Input::Stop("ERR killed".to_string()));
+            assert_eq!(result, Err("ERR killed".to_string()), "{call} in {place}");
+            assert!(pauses < 20, "{call} in {place}: {pauses} pauses");
+        }
+    }
+}
+
+#[test]
+fn lookups_in_a_table_of_colliding_keys_pause() {
+    // A number's hash is the sum of its two 32-bit halves.
+    let text = "
+        local function key(i) return (struct.unpack('<d', struct.pack('<I4I4', 2^20 - i, 2^30 + i))) end
+        local t = {} for i = 1, 3000 do t[key(i)] = true end
+        local absent = key(0)
+        redis.call('go')
+        for _ = 1, 1000 do local _ = t[absent] end";
+    let (pauses, _) = pauses_until_done(&mut after_setup(script(text)), || Input::GoOn);
+    assert!(pauses >= 10, "{pauses}");
+}
+
+#[test]
+fn long_strings_that_differ_in_a_few_bytes_do_not_collide() {
+    let pauses = |argument: fn(usize) -> String| {
+        let arguments = (0..5000).map(|id| argument(id).into_bytes()).collect();
+        let mut running = interpreter().begin(Call { arguments, ..script("return #ARGV") });
+        pauses_until_done(&mut running, || Input::GoOn).0
+    };
+    let different = pauses(|id| format!("{id:08}").repeat(125));
+    assert!(pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= different + 1);
+    assert!(pauses(|id| format!("{}{id:06}{}", "x".repeat(500), "x".repeat(494))) <= different + 1);
+}
+
+#[test]
+fn converting_the_result_and_freeing_the_heap_pause() {
+    for text in [
+        "local t = {} for _ = 1, 17 do t = {t, t} end redis.call('go') return t",
+        "local t = {} for i = 1, 3e5 do t[i] = {} end redis.call('go')",
+    ] {
+        let (pauses, result) = pauses_until_done(&mut after_setup(script(text)), || Input::GoOn);
+        assert!(result.is_ok() && pauses >= 5, "{text}: {pauses} pauses");
+    }
+}
