@@ -8,6 +8,7 @@ seconds=$1
 shift
 built=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/fuzz")
 cd "$(dirname "$0")"
+targets=${*:-$(basename -s .rs fuzz_targets/*.rs) script}
 
 # What cargo-fuzz passes, without a sanitizer. With --target build scripts are spared it.
 host=$(rustc --print host-tuple)
@@ -15,12 +16,12 @@ flags="--cfg fuzzing -Cpasses=sancov-module"
 for coverage in level=4 inline-8bit-counters pc-table trace-compares; do
   flags+=" -Cllvm-args=-sanitizer-coverage-$coverage"
 done
-RUSTFLAGS=$flags cargo build --release --target "$host" --target-dir "$built"
+RUSTFLAGS=$flags cargo build --release --target "$host" --target-dir "$built" --workspace $(printf -- '--bin %s ' $targets)
 
 mkdir -p corpus
 tar -xf seeds.tar.xz -C corpus
 if ((seconds > 0)); then limit=-max_total_time=$seconds; else limit=-runs=0; fi
-for target in ${@:-$(basename -s .rs fuzz_targets/*.rs)}; do
+for target in $targets; do
   echo "== $target"
   mkdir -p "corpus/$target" "artifacts/$target"
   "$built/$host/release/$target" "corpus/$target" "$limit" -max_len=4096 -timeout=60 -verbosity=0 -print_funcs=0 \

@@ -1,0 +1,152 @@
+//! Runs generated Lua programs. Fails on a crash, a panic, a failed assertion inside Lua, too much processor time
+//! between two steps, memory above the budget, a script that does not stop, or an interpreter that is left damaged.
+//!
+//! With `GYRE_FUZZ_PRINT=1`, prints each program and its result.
+#![no_main]
+
+mod program;
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use gyre_protocol::{MemoryBudget, Reply};
+use gyre_scripting::{Call, Code, Ended, Input, Interpreter, Source, Step};
+use rustix::time::{ClockId, clock_gettime};
+
+/// Small, so that programs reach it quickly and allocations fail in many places.
+const BUDGET_BYTES: usize = 6 << 20;
+/// What the budget does not count: a script's free amount, and the copies of one error message.
+const UNCOUNTED_BYTES_MAX: usize = 10 << 20;
+/// A script is stopped after this many pauses, or this many commands.
+const PAUSES_MAX: usize = 12;
+const CALLS_MAX: usize = 200;
+/// Pauses that freeing the heap of a stopped script may take.
+const PAUSES_AFTER_STOP_MAX: usize = 200;
+/// A step takes about a millisecond without instrumentation.
+const STEP_TIME_MAX: Duration = Duration::from_millis(250);
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let Some((mode, input)) = input.split_first() else { return };
+    let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
+    let code = match mode >> 2 & 7 {
+        0 => Code::Function {
+            library: library(b"redis.register_function('f', function(...)", &text, b"end)"),
+            name: "f".into(),
+        },
+        1 if mode & 3 == 0 => Code::Library(library(b"", &text, b"")),
+        _ => Code::Script(Source::new(&*text)),
+    };
+    let is_printing = std::env::var_os("GYRE_FUZZ_PRINT").is_some();
+    if is_printing {
+        println!("{}", String::from_utf8_lossy(&text));
+    }
+
+    let before = USED_BYTES.load(Relaxed);
+    PEAK_BYTES.store(before, Relaxed);
+    let budget = MemoryBudget::new(BUDGET_BYTES);
+    let interpreter = Interpreter::new("7.4.0", &budget).expect("Lua starts");
+    let call = Call { keys: vec![b"key".to_vec()], arguments: vec![input.to_vec()], ..Call::new(code) };
+    let Ended { interpreter, result, .. } = drive(interpreter, call);
+    let peak = PEAK_BYTES.load(Relaxed) - before;
+    assert!(peak <= BUDGET_BYTES + UNCOUNTED_BYTES_MAX, "the script allocated {peak} bytes");
+    assert_eq!(budget.used_bytes(), 0, "an idle interpreter draws on the budget");
+    if is_printing {
+        println!("=> {:.200}", format!("{result:?}"));
+    }
+
+    if let Some(interpreter) = interpreter {
+        let next = Call::new(Code::Script(Source::new(
+            *b"return cjson.encode({#KEYS, ('a'):rep(2), #_G, #string})",
+        )));
+        assert_eq!(drive(interpreter, next).result, Ok(Reply::text(r#"[0,"aa",0,0]"#)));
+    }
+});
+
+fn library(before: &[u8], text: &[u8], after: &[u8]) -> Source {
+    Source::new([b"#!lua name=lib\n", before, b" ", text, b"\n", after].concat())
+}
+
+fn drive(interpreter: Interpreter, call: Call) -> Ended {
+    let mut running = interpreter.begin(call);
+    let (mut input, mut pauses, mut calls) = (Input::GoOn, 0, 0);
+    loop {
+        let is_stopped = pauses >= PAUSES_MAX || calls >= CALLS_MAX;
+        let began = processor_time();
+        let step = running.resume(if is_stopped { Input::Stop("ERR killed".to_string()) } else { input });
+        let took = processor_time() - began;
+        assert!(took <= STEP_TIME_MAX, "a step took {took:?}");
+        input = match step {
+            Step::Done(ended) => return *ended,
+            Step::Call(words) => {
+                assert!(!is_stopped, "a stopped script called a command");
+                calls += 1;
+                Input::Reply(reply(words, calls))
+            }
+            Step::Pause => {
+                pauses += 1;
+                assert!(pauses <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "the script does not stop");
+                Input::GoOn
+            }
+        };
+    }
+}
+
+/// Replies of all shapes, made of the command's own arguments.
+fn reply(words: Vec<Vec<u8>>, calls: usize) -> Reply {
+    let kind = words.len() + calls;
+    let mut items = words.into_iter().map(Reply::Bulk);
+    match kind % 8 {
+        0 => Reply::error("ERR failed"),
+        1 => Reply::Array(items.collect()),
+        2 => Reply::Set(items.chain([Reply::Null, Reply::Double(f64::NAN)]).collect()),
+        3 => Reply::Map(items.map(|key| (key, Reply::Double(0.5))).collect()),
+        4 => Reply::Pairs(items.map(|key| (key, Reply::Null)).collect()),
+        5 => Reply::Integer(i64::MIN),
+        6 => Reply::Ok,
+        _ => items.next_back().unwrap_or(Reply::Null),
+    }
+}
+
+/// Unlike the wall clock, this does not advance while other processes use the machine.
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("processor time is positive")
+}
+
+static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
+static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Counts allocated bytes, Lua's included, and overwrites freed memory so that a use after free has an effect.
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+/// Objects begin with their header, so overwriting more of a large block would only cost time.
+const POISONED_BYTES_MAX: usize = 4096;
+
+fn count(added: usize, removed: usize) {
+    let change = added.wrapping_sub(removed);
+    PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(change, Relaxed).wrapping_add(change), Relaxed);
+}
+
+// SAFETY: every call is passed on to `System` unchanged, and only memory that is about to be freed is overwritten.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        count(layout.size(), 0);
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        count(0, layout.size());
+        unsafe {
+            block.write_bytes(0xdb, layout.size().min(POISONED_BYTES_MAX));
+            System.dealloc(std::hint::black_box(block), layout);
+        }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        count(size, layout.size());
+        unsafe { System.realloc(block, layout, size) }
+    }
+}
