@@ -40,6 +40,8 @@ pub(crate) const EDITS: &[Edit] = &[
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
            $0
            if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
+    // pcall and xpcall push their status beyond the end of their frame when the function has returned many values.
+    edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
     // Bytecode is not verified, so it is never loaded.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
     // lua_resume creates these strings outside of a protected call, where a failed allocation ends the process.

@@ -63,11 +63,8 @@ impl Account {
         self.heap_bytes
     }
 
-    /// Raises the heap's share to at least `total_bytes`.
+    /// Sets the heap's share to at least `total_bytes`.
     pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), Shortage> {
-        if total_bytes <= self.heap_bytes {
-            return Ok(());
-        }
         if total_bytes > MEMORY_BYTES_MAX {
             return Err(Shortage::Heap);
         }
@@ -125,7 +122,9 @@ impl Lease {
     /// A copy of `bytes` that the lease pays for.
     pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
         self.grow(bytes.len())?;
-        copy(bytes)
+        let mut copy = Vec::with_capacity(bytes.len());
+        append(&mut copy, bytes)?;
+        Ok(copy)
     }
 
     /// Makes room for `count` more items in `items`, and pays for the added capacity.
@@ -184,13 +183,6 @@ impl Deref for Buffer {
     fn deref(&self) -> &[u8] {
         &self.bytes
     }
-}
-
-/// Copies `bytes`, with pauses. The caller has reserved the memory.
-pub(crate) fn copy(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
-    let mut copy = Vec::with_capacity(bytes.len());
-    append(&mut copy, bytes)?;
-    Ok(copy)
 }
 
 fn append(to: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {

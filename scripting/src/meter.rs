@@ -195,8 +195,11 @@ impl Meter<'_> {
 
     /// Reserves what the heap holds now and `bytes` more. Does not stop the script if that fails.
     pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), Shortage> {
-        self.account.borrow_mut().grow_heap(self.lua.used_memory().saturating_add(bytes))?;
-        self.apply_heap_limit();
+        let total_bytes = self.lua.used_memory().saturating_add(bytes);
+        if total_bytes > self.account.borrow().heap_bytes() {
+            self.account.borrow_mut().grow_heap(total_bytes)?;
+            self.apply_heap_limit();
+        }
         Ok(())
     }
 
@@ -235,6 +238,9 @@ impl Meter<'_> {
             self.set_limit(if is_protected { self.account.borrow().heap_bytes().max(1) } else { 0 });
         };
         let was_protected = self.counters.is_protected.get();
+        if was_protected == is_protected {
+            return action();
+        }
         set(is_protected);
         let result = action();
         set(was_protected);

@@ -4,7 +4,7 @@ use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
 
 use crate::interpreter::LogLevel;
-use crate::memory::{Lease, copy};
+use crate::memory::Lease;
 use crate::meter::{SLICE_BYTES, Work};
 use crate::native::{Arguments, Failure, lossy, results, truncated};
 use crate::number;
@@ -110,8 +110,17 @@ impl Adding<'_, '_, '_> {
         function: fn(&Run<'_>, &Arguments<'_>) -> Result<Value, Failure>,
     ) -> mlua::Result<()> {
         let run = self.run;
-        let native = self.scope.create_function(move |lua, values: MultiValue| {
-            results(lua, function(run, &Arguments::new(lua, name, &values)))
+        let native = self.scope.create_function(move |lua, mut values: MultiValue| {
+            let outcome = function(run, &Arguments::new(lua, name, &values));
+            // The result reuses the allocation of the arguments.
+            values.clear();
+            results(
+                lua,
+                outcome.map(|value| {
+                    values.push_back(value);
+                    values
+                }),
+            )
         })?;
         self.table.raw_set(name, native)
     }
@@ -164,6 +173,10 @@ fn call(run: &Run<'_>, given: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<V
         let text = lossy(&error_text(truncated(text.as_bytes())));
         return Err(Failure::Reply { text, is_from_command: true });
     }
+    if matches!(reply, Reply::Integer(_) | Reply::Null) {
+        // These take no memory in Lua.
+        return Ok(run.names.value(given.lua, &reply, run.resp())?);
+    }
     // The reply and its copy in Lua exist at the same time, also during pauses.
     let (bytes, mut lease) = (reply_bytes(&reply), Lease::default());
     lease.grow(bytes)?;
@@ -179,14 +192,12 @@ fn words_of(
     if given.len() == 0 {
         return Err(Failure::reply(NO_ARGUMENT));
     }
-    // All at once, so that arguments above the limit are rejected before the first is copied.
-    let length = |value: &Value| value.as_string().map_or(0, |text| text.as_bytes().len());
-    lease.grow(given.values.iter().map(|value| size_of::<Vec<u8>>() + length(value)).sum())?;
+    lease.grow(given.len() * size_of::<Vec<u8>>())?;
     let mut words = Vec::with_capacity(given.len() + 1);
     words.extend(prefix.map(<[u8]>::to_vec));
     for value in given.values {
         words.push(match value {
-            Value::String(text) => copy(&text.as_bytes())?,
+            Value::String(text) => lease.copy(&text.as_bytes())?,
             Value::Integer(number) => number::format(number::from_integer(*number), 17).into_bytes(),
             Value::Number(number) => number::format(*number, 17).into_bytes(),
             _ => return Err(Failure::reply("Lua redis lib command arguments must be strings or integers")),
