@@ -118,7 +118,7 @@ pub fn from_grammar(input: &[u8]) -> Vec<u8> {
     while !generator.input.is_empty() {
         generator.expand("$X;\n", 0);
     }
-    generator.text.push_str("return a, t");
+    generator.text.push_str("return {t, a}");
     generator.text.into_bytes()
 }
 
