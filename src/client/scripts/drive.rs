@@ -37,8 +37,7 @@ impl Default for Interpreters {
 
 impl Interpreters {
     fn take(&self, cx: &Context) -> Result<Interpreter, CommandError> {
-        let _ = cx;
-        let new = || Interpreter::new(REDIS_VERSION);
+        let new = || Interpreter::new(REDIS_VERSION, &cx.shared().request_memory);
         let idle = self.idle.borrow_mut().pop();
         idle.map_or_else(new, Ok).map_err(|error| CommandError::Text(format!("ERR {error}").into()))
     }
