@@ -61,6 +61,7 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
                 let imported = import::import(&target(matches), source, matches.get_flag("keep"));
                 imported.map_err(|error| error.to_string())
             }
+            Some((import::SUPERVISOR_COMMAND, _)) => import::supervise().map_err(|error| error.to_string()),
             Some(("export", matches)) => {
                 let file = matches.get_one::<PathBuf>("file").cloned().unwrap_or_default();
                 import::export(&target(matches), &file).map_err(|error| error.to_string())
@@ -155,6 +156,7 @@ fn command() -> Command {
         .subcommand(client_command("top", "Show nodes, commands, hot keys and slow commands, live"))
         .subcommand(repair_command())
         .subcommand(import_command())
+        .subcommand(Command::new(import::SUPERVISOR_COMMAND).hide(true))
         .subcommand(export_command())
         .subcommand(backup_command())
         .subcommand(restore_command())

@@ -1,12 +1,16 @@
 //! Keys come over from Redis's files, and go back. `compat/dumps.py` does the same with real servers.
 
 use std::fs;
+use std::io::Write;
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Output, Stdio};
 
-use crate::support::{Client, Cluster, Reply, client::encode};
+use gyre_rdb::{Value, Writer, dump};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
 
 /// What a redis-server has written: `rdb/testdata/make.py`.
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
@@ -72,10 +76,132 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     check(&mut other.client(0));
 }
 
+fn encoded(lines: &[impl AsRef<str>]) -> Vec<u8> {
+    let command = |line: &str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    lines.iter().flat_map(|line| command(line.as_ref())).collect()
+}
+
 fn append_only(file: &Path, lines: &[&str]) {
-    let commands =
-        lines.iter().flat_map(|line| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()));
-    fs::write(file, commands.collect::<Vec<u8>>()).unwrap();
+    fs::write(file, encoded(lines)).unwrap();
+}
+
+/// Imports a file with this `content` into the first node.
+fn import_content(cluster: &Cluster, content: &[u8], flags: &[&str]) -> Output {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("appendonly.aof");
+    fs::write(&file, content).unwrap();
+    cluster.nodes[0].operate(&[&["import", file.to_str().unwrap()], flags].concat())
+}
+
+#[test]
+fn a_log_in_which_whole_batches_of_keys_have_expired_leaves_the_right_deadlines() {
+    let cluster = Cluster::start(1);
+    let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
+    lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
+    // The last batch of commands is exactly full.
+    lines.resize(7_000, "DEL short0".into());
+    succeeded(&import_content(&cluster, &encoded(&lines), &[]));
+    assert_eq!(cluster.client(0).run("PEXPIRETIME token"), Reply::Integer(4_102_444_800_000));
+    assert_eq!(cluster.client(0).run("KEYS *").array().len(), 1);
+}
+
+#[test]
+fn keys_of_a_snapshot_do_not_expire_before_the_log_has_changed_them() {
+    let cluster = Cluster::start(1);
+    let mut snapshot = Writer::new(Vec::new()).unwrap();
+    for key in ["counted", "persisted"] {
+        snapshot.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
+    }
+    let content = [snapshot.finish().unwrap(), encoded(&["INCR counted", "PERSIST persisted"])].concat();
+    succeeded(&import_content(&cluster, &content, &[]));
+    assert_eq!(cluster.client(0).run("MGET counted persisted").array(), [Reply::Null, Reply::bulk("1")]);
+}
+
+#[test]
+fn importing_a_log_again_gives_the_same_values_and_leaves_other_keys_alone() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    client.run("SET other mine");
+    let log = encoded(&["FLUSHALL", "INCR count", "RPUSH list a"]);
+    for _ in 0..2 {
+        succeeded(&import_content(&cluster, &log, &[]));
+        assert_eq!(client.run("MGET count other").array(), [Reply::bulk("1"), Reply::bulk("mine")]);
+        assert_eq!(client.run("LLEN list"), Reply::Integer(1));
+    }
+    client.run("SET count 7");
+    succeeded(&import_content(&cluster, &log, &["--keep"]));
+    assert_eq!(client.run("GET count"), Reply::bulk("7"));
+}
+
+#[test]
+fn a_key_is_named_and_left_out_if_one_of_its_commands_cannot_be_replayed() {
+    let cluster = Cluster::start(1);
+    let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
+    let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
+    assert!(text.contains("2 could not") && text.contains("NO.SUCH h: unknown command"), "{text}");
+    assert!(text.contains("SET t: syntax error; this key of database 0 is left out"), "{text}");
+    assert_eq!(cluster.client(0).run("KEYS *").array(), [Reply::bulk("s")]);
+}
+
+#[test]
+fn an_interrupted_import_says_so_and_leaves_no_half_replayed_log() {
+    let cluster = Cluster::start(1);
+    let (node, temporary) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
+    // More than the pipe and the importer buffer, so batches have been replayed once it is written.
+    let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
+    lines.resize(5_000, format!("APPEND text{} x", "-".repeat(200)));
+    for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
+        let mut command = gyre();
+        command
+            .args(["import", "/dev/stdin", "--port", &node.port.to_string()])
+            .env("TMPDIR", temporary.path());
+        let mut import =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut input = import.stdin.take().unwrap();
+        input.write_all(&encoded(&lines)).unwrap();
+        kill_process(Pid::from_child(&import), signal).unwrap();
+        let text = failure(&import.wait_with_output().unwrap());
+        assert!(text.contains("If no summary follows, keys are missing"), "{text}");
+        assert_eq!(text.contains("The import is unfinished"), signal != Signal::KILL, "{text}");
+        assert_eq!(cluster.client(0).run("KEYS *").array(), []);
+        eventually_equals("the staging node is removed", &0, || {
+            fs::read_dir(temporary.path()).unwrap().count()
+        });
+    }
+}
+
+#[test]
+fn nothing_of_a_damaged_dump_in_a_pipe_is_written() {
+    let cluster = Cluster::start(1);
+    let mut damaged = fs::read(DUMP).unwrap();
+    *damaged.last_mut().unwrap() ^= 1;
+    let mut command = gyre();
+    command.args(["import", "/dev/stdin", "--port", &cluster.nodes[0].port.to_string()]);
+    let mut import =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    import.stdin.take().unwrap().write_all(&damaged).unwrap();
+    assert!(failure(&import.wait_with_output().unwrap()).contains("the checksum does not match"));
+    assert_eq!(cluster.client(0).run("KEYS *").array(), []);
+}
+
+#[test]
+fn what_a_source_server_does_not_reveal_is_reported() {
+    let (source, cluster) = (Cluster::start(1), Cluster::start(1));
+    let mut client = source.client(0);
+    for line in ["SET k v EX 1000", "SELECT 3", "SET elsewhere v"] {
+        assert_eq!(client.run(line), Reply::ok());
+    }
+    eventually_equals("INFO lists database 3", &true, || client.run("INFO keyspace").text().contains("db3:"));
+    let mut import_as = |user: &str, rules: &str| {
+        assert_eq!(client.run(&format!("ACL SETUSER {user} on >secret ~* +@all {rules}")), Reply::ok());
+        let url = format!("redis://{user}:secret@{}", source.nodes[0].address());
+        failure(&cluster.nodes[0].operate(&["import", &url]))
+    };
+    let text = import_as("one-database", "-select +select|0");
+    assert!(text.contains("permissions") && text.contains("The import is unfinished"), "{text}");
+    let text = import_as("no-functions", "-function");
+    assert!(text.contains("1 could not") && text.contains("FUNCTION LIST"), "{text}");
+    assert!((1..=1_000).contains(&cluster.client(0).run("TTL k").integer()));
 }
 
 #[test]
@@ -125,9 +251,9 @@ fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
     succeeded(&import("cut"));
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
-    // What stops the commands leaves no key that lives too long.
+    // A database that the cluster lacks does not affect the keys of the others.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
-    lines.push("SELECT 99");
+    lines.extend(["SELECT 99", "SET beyond 1"]);
     append_only(&at("stops"), &lines);
     assert!(failure(&import("stops")).contains("database 99"));
     assert_eq!(client.run("PEXPIRETIME other"), Reply::Integer(4_102_444_800_000));

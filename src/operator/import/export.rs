@@ -4,15 +4,13 @@ use std::fs::{self, File};
 use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use gyre_rdb::Writer;
 
-use super::server::{databases, each_key, libraries};
+use super::server::{Expiries, TEMPLATE, databases, each_key, libraries};
 use super::{ImportError, Tally, bar, sink};
 use crate::operator::status::Target;
-
-const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// Writes all keys and functions into the dump file at `path`, which is there only once it is whole.
 pub fn export(target: &Target, path: &Path) -> Result<(), ImportError> {
@@ -39,16 +37,15 @@ fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
     // It has all keys: it is for its owner alone.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = Writer::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
-    for library in libraries(&mut connection) {
+    for library in libraries(&mut connection).map_err(|error| target.error(&error))? {
         file.library(&library).map_err(&io)?;
     }
     let (databases, keys) = databases(&mut connection).map_err(|error| target.error(&error))?;
     let (bar, mut tally) = (bar(keys, TEMPLATE), Tally::default());
     for db in databases {
-        each_key(&mut connection, &name, db, &bar, |key| {
+        each_key(&mut connection, &name, (db, Expiries::Relative { skew_ms: 0 }), &bar, |key| {
             tally.keys += 1;
-            let expiry_ms = key.ttl_ms.map(|ttl| now_ms().saturating_add(ttl));
-            let written = file.entry(db, &key.name, expiry_ms, &key.payload);
+            let written = file.entry(db, &key.name, key.expiry_ms, &key.payload);
             written.map_err(|error| ImportError::file(path, error))
         })?;
     }
@@ -57,9 +54,4 @@ fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
     output.get_ref().sync_all().map_err(&io)?;
     bar.finish_and_clear();
     Ok(tally)
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }

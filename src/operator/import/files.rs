@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 
 use gyre_rdb::{Commands, Entry, Item, Value, dump};
 use indicatif::ProgressBar;
-use redis::{ConnectionLike, Value as Reply};
 
-use super::replay::Replay;
-use super::sink::{self, Content, Expiry, Sink};
+use super::replay::{Replay, postponed};
+use super::sink::{Content, Sink, load_library};
 use super::{ImportError, Tally, bar};
 use crate::operator::status::Target;
 
@@ -20,7 +19,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 const TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
 
-/// Brings over what is in the file at `path`, or in the files of the directory. All is read twice: of a file that is damaged nothing is written.
+/// Imports the file at `path`, or the files that the manifest in that directory lists. Nothing of a damaged file is written to `target`.
 pub(super) fn import(target: &Target, path: &Path, keeps: bool) -> Result<Tally, ImportError> {
     let files = if path.is_dir() { listed(path)? } else { vec![path.to_path_buf()] };
     let mut length = 0;
@@ -28,32 +27,42 @@ pub(super) fn import(target: &Target, path: &Path, keeps: bool) -> Result<Tally,
         length += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
     let bar = bar(2 * length, TEMPLATE);
-    // A pipe can be read only once.
-    for file in files.iter().filter(|file| file.is_file()) {
-        check(file, files.last() == Some(file), &bar)?;
+    let mut needs_staging = false;
+    for file in &files {
+        // A pipe can be read only once, so it is checked while it is staged.
+        needs_staging |= !file.is_file() || check(file, files.last() == Some(file), &bar)?;
     }
-    let (mut tally, mut replay) = (Tally::default(), None);
-    let imported = files.iter().try_for_each(|file| {
+    let mut tally = Tally::default();
+    if needs_staging {
+        let replay = stage(&files, &bar, &mut tally).map_err(ImportError::while_staging)?;
+        bar.finish_and_clear();
+        // Keys are counted when they reach the cluster.
+        tally.keys = 0;
+        tally.add(replay.copy_to(target, keeps, &tally.incomplete).map_err(ImportError::unfinished)?);
+        return Ok(tally);
+    }
+    for file in &files {
         let mut input = open(file, &bar)?;
         if begins_with_dump(&mut input) {
-            input = import_dump(target, file, input, keeps, &mut tally)?;
+            let imported = import_dump(target, (file, input), keeps, |at_ms| at_ms, &mut tally);
+            imported.map_err(ImportError::unfinished)?;
         }
-        if input.fill_buf().map_err(ImportError::io(file))?.is_empty() {
-            return Ok(());
-        }
-        if keeps {
-            return Err(ImportError::KeepsCommands { file: file.clone() });
-        }
-        let replay = match &mut replay {
-            Some(replay) => replay,
-            None => replay.insert(Replay::begin(target)?),
-        };
-        replay.run(Commands::new(input, KEY_BYTES_MAX), file, &mut tally)
-    });
-    // Also after a failure: else keys would stay for ever.
-    let finished = replay.map_or(Ok(()), Replay::finish);
+    }
     bar.finish_and_clear();
-    imported.and(finished).map(|()| tally)
+    Ok(tally)
+}
+
+/// Loads `files` into a new staging node.
+fn stage(files: &[PathBuf], bar: &ProgressBar, tally: &mut Tally) -> Result<Replay, ImportError> {
+    let mut replay = Replay::begin()?;
+    for file in files {
+        let mut input = open(file, bar)?;
+        if begins_with_dump(&mut input) {
+            input = import_dump(replay.node(), (file, input), false, postponed, tally)?;
+        }
+        replay.run(Commands::new(input, KEY_BYTES_MAX), file, tally)?;
+    }
+    Ok(replay)
 }
 
 fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
@@ -65,27 +74,28 @@ fn begins_with_dump(input: &mut impl BufRead) -> bool {
     input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
 }
 
-/// Reads all of `file`. As in Redis only the last one may end within a command.
-fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<(), ImportError> {
+/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end within a command.
+fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, failed) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_dump(&mut input) {
         let mut dump = gyre_rdb::File::open(input, KEY_BYTES_MAX).map_err(failed)?;
         dump.try_for_each(|item| item.map(drop)).map_err(failed)?;
         input = dump.into_input();
     }
+    let mut has_commands = false;
     for command in Commands::new(input, KEY_BYTES_MAX) {
         match command {
             Ok(words) if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"swapdb")) => {
                 return Err(ImportError::Swaps { file: file.to_path_buf() });
             }
-            Ok(_) => {}
+            Ok(_) => has_commands = true,
             Err(gyre_rdb::Error::Truncated) if is_last => {
                 bar.suspend(|| eprintln!("{}: its last command is cut off, and is left out", file.display()));
             }
             Err(error) => return Err(failed(error)),
         }
     }
-    Ok(())
+    Ok(has_commands)
 }
 
 /// The files that the manifest in `directory` lists, in the order in which they were written.
@@ -95,21 +105,29 @@ fn listed(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
     let manifest = paths.find(|path| path.extension().is_some_and(|extension| extension == "manifest"));
     let manifest = manifest.ok_or_else(|| ImportError::NoManifest { directory: directory.to_path_buf() })?;
     let text = fs::read_to_string(&manifest).map_err(ImportError::io(&manifest))?;
-    Ok(text.lines().filter_map(file_of).map(|name| directory.join(name)).collect())
+    let names = names_in(&text).ok_or(ImportError::BadManifest { file: manifest })?;
+    Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
 
-/// The file that a line of a manifest names, `file NAME seq NUMBER type b|i|h`, unless it is history.
-fn file_of(line: &str) -> Option<&str> {
-    let (name, about) = line.strip_prefix("file ")?.rsplit_once(" seq ")?;
-    (!about.ends_with("type h")).then(|| name.trim_matches('"'))
+/// The current files of a manifest, whose lines are `file NAME seq NUMBER type b|i|h`; `h` is history. `None` if there are none, or if
+/// a line is damaged: skipping it would silently drop the writes in its file.
+fn names_in(manifest: &str) -> Option<Vec<&str>> {
+    let mut names = Vec::new();
+    for line in manifest.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (name, about) = line.strip_prefix("file ")?.rsplit_once(" seq ")?;
+        if !about.contains("type h") {
+            names.push(name.trim_matches('"'));
+        }
+    }
+    Some(names).filter(|names| !names.is_empty())
 }
 
-/// Brings over what is in a dump file. Answers what follows it.
+/// Writes the keys and functions of a dump file to `target`, with each deadline mapped by `deadline`. Returns the input that follows.
 fn import_dump<R: BufRead>(
     target: &Target,
-    path: &Path,
-    input: R,
+    (path, input): (&Path, R),
     keeps: bool,
+    deadline: fn(u64) -> u64,
     tally: &mut Tally,
 ) -> Result<R, ImportError> {
     let failed = |error| ImportError::file(path, error);
@@ -119,7 +137,7 @@ fn import_dump<R: BufRead>(
     for item in file.by_ref() {
         match item {
             Ok(Item::Library(source)) => load_library(target, &source, tally)?,
-            Ok(Item::Entry(entry)) => put(&mut sink, tally, &entry)?,
+            Ok(Item::Entry(entry)) => put(&mut sink, tally, &entry, entry.expiry_ms.map(deadline))?,
             Err(why) => error = Some(why),
         }
     }
@@ -127,30 +145,17 @@ fn import_dump<R: BufRead>(
     error.map_or_else(|| Ok(file.into_input()), |error| Err(failed(error)))
 }
 
-fn put(sink: &mut Sink, tally: &mut Tally, entry: &Entry) -> Result<(), ImportError> {
-    let expiry = entry.expiry_ms.map_or(Expiry::Never, Expiry::AtMs);
+fn put(sink: &mut Sink, tally: &mut Tally, entry: &Entry, expiry: Option<u64>) -> Result<(), ImportError> {
     match &entry.value {
         Ok(Value::String(string)) => sink.put(entry.db, &entry.key, expiry, Content::String(string)),
         // Redis passes over these, too.
         Ok(value) if value.is_nothing() => Ok(()),
         Ok(value) => sink.put(entry.db, &entry.key, expiry, Content::Dumped(&dump(value))),
         Err(what) => {
-            tally.fail(&entry.key, &what.to_string());
+            tally.fail_key(entry.db, &entry.key, &what.to_string());
             Ok(())
         }
     }
-}
-
-/// Gives the cluster a library of functions, in the place of one with the same name.
-pub(super) fn load_library(target: &Target, source: &[u8], tally: &mut Tally) -> Result<(), ImportError> {
-    let mut load = redis::cmd("FUNCTION");
-    load.arg("LOAD").arg("REPLACE").arg(source);
-    let replies = sink::connect(target)?.req_packed_commands(&load.get_packed_command(), 0, 1);
-    if let Some(Reply::ServerError(error)) = replies.map_err(|error| target.error(&error))?.first() {
-        let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        tally.fail(name, &sink::text(error));
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -160,7 +165,8 @@ mod tests {
     #[test]
     fn a_manifest_lists_files_in_order_and_history() {
         let text = "file a.aof.2.base.rdb seq 2 type b\nfile a.aof.1.incr.aof seq 1 type h\nfile \"a b.aof.2.incr.aof\" seq 2 type i\n";
-        let names: Vec<&str> = text.lines().filter_map(file_of).collect();
-        assert_eq!(names, ["a.aof.2.base.rdb", "a b.aof.2.incr.aof"]);
+        assert_eq!(names_in(text).unwrap(), ["a.aof.2.base.rdb", "a b.aof.2.incr.aof"]);
+        assert_eq!(names_in(&format!("{text}file a.aof.3.in")), None);
+        assert_eq!(names_in("# nothing\n"), None);
     }
 }

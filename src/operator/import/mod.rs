@@ -1,7 +1,8 @@
 //! `gyre import` and `gyre export`: keys come over from Redis, and go back.
 //!
-//! A key is written as a whole, over [several connections](sink) at once, so an import that was interrupted may run again. Only the commands of
-//! an append-only file must [follow each other](replay).
+//! Whatever the source is, the cluster receives only final values with their final deadlines, one atomic and idempotent write for each key
+//! ([`sink`]). An import that fails or is killed therefore leaves keys missing, never wrong, and running it again completes it. The commands
+//! of an append-only file are [replayed](replay) on a temporary [staging node](staging) to get those values.
 
 mod error;
 mod export;
@@ -9,19 +10,31 @@ mod files;
 mod replay;
 pub(super) mod server;
 pub(super) mod sink;
+mod staging;
 
+use std::collections::HashSet;
+use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
 pub use error::ImportError;
 pub use export::export;
+pub use staging::{SUPERVISOR_COMMAND, supervise};
 
 use super::status::Target;
 
-/// So many failures are shown.
+/// The summary repeats at most this many failures. Each one is also printed when it occurs.
 const EXAMPLES_MAX: usize = 10;
+
+/// Printed first, because a process that gets SIGKILL cannot print anything.
+const NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
+/// The state of the cluster after an import has stopped early.
+const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
+                          TTL. Run the same command again to finish it";
 
 /// What has become of keys and commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,14 +46,23 @@ pub struct Tally {
     failed: u64,
     /// Some of what has failed, and why.
     examples: Vec<String>,
+    /// Database and name of keys that failed. A staging node may hold a partial value for them, which must not be copied.
+    incomplete: HashSet<(u64, Vec<u8>)>,
 }
 
 impl Tally {
     fn fail(&mut self, what: &[u8], why: &str) {
         self.failed += 1;
+        let line = format!("{}: {why}", String::from_utf8_lossy(what));
+        eprintln!("failed: {line}");
         if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(format!("{}: {why}", String::from_utf8_lossy(what)));
+            self.examples.push(line);
         }
+    }
+
+    fn fail_key(&mut self, db: u64, key: &[u8], why: &str) {
+        self.fail(key, why);
+        self.incomplete.insert((db, key.to_vec()));
     }
 
     pub fn add(&mut self, other: Tally) {
@@ -48,6 +70,7 @@ impl Tally {
         self.kept += other.kept;
         self.commands += other.commands;
         self.failed += other.failed;
+        self.incomplete.extend(other.incomplete);
         self.examples.extend(other.examples);
         self.examples.truncate(EXAMPLES_MAX);
     }
@@ -76,15 +99,34 @@ impl Tally {
 /// there already stays what it is.
 pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportError> {
     let began = Instant::now();
-    let tally = if source.contains("://") {
-        server::import(target, source, keeps)?
-    } else if !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
+    let is_server = source.contains("://");
+    if !is_server && !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
         return Err(ImportError::NoSource { name: source.to_string() });
+    }
+    report_signals().map_err(ImportError::Signals)?;
+    // A wrong address or password should not be found only after a long replay.
+    target.ask(&["PING"])?;
+    eprintln!("{NOTICE}");
+    let tally = if is_server {
+        server::import(target, source, keeps).map_err(ImportError::unfinished)?
     } else {
         files::import(target, source.as_ref(), keeps)?
     };
     println!("{} in {:.1} s", tally.text(), began.elapsed().as_secs_f64());
     tally.check()
+}
+
+/// Makes SIGINT and SIGTERM print the state of the import before they end the process. Nothing has to be undone.
+fn report_signals() -> std::io::Result<()> {
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    std::thread::spawn(move || {
+        if let Some(signal) = signals.forever().next() {
+            // The process must end even if standard error is closed.
+            let _ = writeln!(std::io::stderr(), "gyre: interrupted by signal {signal}. {UNFINISHED}");
+            std::process::exit(128 + signal);
+        }
+    });
+    Ok(())
 }
 
 /// Shows on a terminal how far it is, by a `template`.

@@ -1,176 +1,208 @@
-//! Runs the commands of an append-only file, one after the other over one connection.
+//! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the cluster.
 //!
-//! A file has times at which keys expire that have passed since. If a key were gone at once, the commands behind that would make a new one of it,
-//! which never expires. So all times are put off by [`LATER_MS`], and put back in the end.
+//! A log is not idempotent, and its intermediate states are not data that anybody wants. Replaying it elsewhere means that the cluster
+//! receives only final values, one atomic write for each key, so a failed import leaves missing keys but no wrong ones.
+//!
+//! Like Redis while it loads, the staging node must not expire keys: an `INCR` after a deadline that has since passed would create a new
+//! key without a TTL. So every deadline there is [postponed] by [`POSTPONEMENT_MS`], and the copy subtracts that again.
 
 use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
 use gyre_rdb::{Commands, Error};
-use redis::{Cmd, Connection, ConnectionLike, Value};
+use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 
-use super::sink::{self, is_about_key};
-use super::{ImportError, Tally};
-use crate::operator::status::{StatusError, Target};
+use super::server::{self, Expiries};
+use super::sink::{self, Sink, is_about_key};
+use super::staging::Staging;
+use super::{ImportError, Tally, bar};
+use crate::operator::status::Target;
 
 /// A thousand years.
-const LATER_MS: u64 = 1_000 * 365 * 86_400_000;
+const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
+/// The latest deadline that a command accepts.
+const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
 
-/// What goes in one piece.
+/// Limits of one pipelined batch.
 const BATCH_COMMANDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A key and its database.
-type KeyAt = (u64, Vec<u8>);
+/// The staging node in error messages.
+const STAGING_NAME: &str = "the staging node";
 
-/// The commands of one append-only file, which may be several files.
+/// A command's name and arguments.
+type Words = Vec<Vec<u8>>;
+
+/// The replay of one append-only file, which may consist of several files.
 pub(super) struct Replay {
-    target: Target,
     connection: Connection,
-    /// What was selected last.
+    staging: Staging,
+    /// The selected database.
     db: u64,
-    /// The last database that the cluster is known to have.
-    db_max: u64,
-    /// Keys that may expire too late.
-    put_off: HashSet<KeyAt>,
+    /// Commands that were not sent yet, encoded.
+    packed: Vec<u8>,
+    /// The database of each of them, and its words up to the key that it changes.
+    pending: Vec<(u64, Words)>,
 }
 
 impl Replay {
-    pub(super) fn begin(target: &Target) -> Result<Replay, StatusError> {
-        let connection = sink::connect(target)?;
-        Ok(Replay { target: target.clone(), connection, db: 0, db_max: 0, put_off: HashSet::new() })
+    pub(super) fn begin() -> Result<Replay, ImportError> {
+        let staging = Staging::start()?;
+        let connection = sink::connect(&staging.target).map_err(ImportError::staging)?;
+        Ok(Replay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
     }
 
-    /// Runs `commands`. One at the end that was not written to its end is left out, as in Redis.
+    /// The staging node, for the keys of a snapshot that precedes the commands. Their deadlines must be [postponed].
+    pub(super) fn node(&self) -> &Target {
+        &self.staging.target
+    }
+
+    /// Runs `commands`. As in Redis, a truncated last command is ignored, and so is a last transaction without `EXEC`.
     pub(super) fn run<R: BufRead>(
         &mut self,
         commands: Commands<R>,
         file: &Path,
         tally: &mut Tally,
     ) -> Result<(), ImportError> {
-        let (mut packed, mut names) = (Vec::new(), Vec::new());
+        // The node has no other client, so a transaction's commands run one by one, and each gets its own reply.
+        let mut transaction: Option<Vec<Words>> = None;
         for command in commands {
-            let mut words = match command {
+            let words = match command {
                 Ok(words) => words,
                 Err(Error::Truncated) => break,
                 Err(error) => return Err(ImportError::file(file, error)),
             };
-            self.put_off.extend(put_off(&mut words, &mut self.db));
-            if self.db > self.db_max {
-                // Behind a SELECT that is refused commands would go to another database. This connection may be within MULTI.
-                let selected = redis::cmd("SELECT").arg(self.db).exec(&mut sink::connect(&self.target)?);
-                selected.map_err(|error| ImportError::Replay {
-                    reason: format!("database {}: {error}", self.db),
-                })?;
-                self.db_max = self.db;
-            }
-            Cmd::new().arg(&words).write_packed_command(&mut packed);
-            names.push(words.into_iter().take(2).collect::<Vec<_>>().join(&b' '));
-            if names.len() == BATCH_COMMANDS || packed.len() >= BATCH_BYTES {
-                self.send(&mut packed, &mut names, tally)?;
+            let Some(name) = words.first() else { continue };
+            if is(name, "multi") {
+                transaction.get_or_insert_default();
+            } else if is(name, "exec") {
+                transaction.take().into_iter().flatten().try_for_each(|words| self.push(words, tally))?;
+            } else if let Some(queued) = &mut transaction {
+                queued.push(words);
+            } else {
+                self.push(words, tally)?;
             }
         }
-        self.send(&mut packed, &mut names, tally)
+        self.flush(tally)
     }
 
-    fn send(
-        &mut self,
-        packed: &mut Vec<u8>,
-        names: &mut Vec<Vec<u8>>,
-        tally: &mut Tally,
-    ) -> Result<(), ImportError> {
-        let replies = self.connection.req_packed_commands(packed, 0, names.len());
-        let replies =
-            replies.map_err(|error| ImportError::Replay { reason: self.target.error(&error).to_string() })?;
-        for (name, reply) in names.iter().zip(&replies) {
-            match reply {
-                Value::ServerError(error) if is_about_key(error) => tally.fail(name, &sink::text(error)),
-                Value::ServerError(error) => {
-                    let reason = format!("{}: {error}", String::from_utf8_lossy(name));
-                    return Err(ImportError::Replay { reason });
-                }
-                _ => tally.commands += 1,
-            }
+    fn push(&mut self, mut words: Words, tally: &mut Tally) -> Result<(), ImportError> {
+        if let [name, db] = words.as_slice()
+            && is(name, "select")
+        {
+            self.db = number(db).unwrap_or(self.db);
         }
-        packed.clear();
-        names.clear();
+        postpone_deadline(&mut words);
+        Cmd::new().arg(&words).write_packed_command(&mut self.packed);
+        let has_subcommand = words.first().is_some_and(|name| is(name, "xgroup") || is(name, "bitop"));
+        words.truncate(if has_subcommand { 3 } else { 2 });
+        self.pending.push((self.db, words));
+        let is_full = self.pending.len() >= BATCH_COMMANDS || self.packed.len() >= BATCH_BYTES;
+        if is_full { self.flush(tally) } else { Ok(()) }
+    }
+
+    fn flush(&mut self, tally: &mut Tally) -> Result<(), ImportError> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        let replies = self.connection.req_packed_commands(&self.packed, 0, self.pending.len());
+        self.packed.clear();
+        for ((db, mut words), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
+            let Value::ServerError(error) = reply else {
+                tally.commands += 1;
+                continue;
+            };
+            let command = words.join(&b' ');
+            // After a rejected SELECT the following commands would change another database.
+            if !is_about_key(&error) || words.first().is_some_and(|name| is(name, "select")) {
+                return Err(ImportError::staging(format!("{}: {error}", String::from_utf8_lossy(&command))));
+            }
+            let mut why = sink::text(&error);
+            let has_key = words.len() > 1 && words.first().is_some_and(|name| !is(name, "function"));
+            if has_key && !fails_in_redis_too(&error) {
+                tally.incomplete.extend(words.pop().map(|key| (db, key)));
+                why += &format!("; this key of database {db} is left out");
+            }
+            tally.fail(&command, &why);
+        }
         Ok(())
     }
 
-    /// Has keys expire when they should.
-    pub(super) fn finish(mut self) -> Result<(), ImportError> {
-        // The last one may be lost, or within a MULTI that was cut off.
-        self.connection = sink::connect(&self.target)?;
-        let keys: Vec<KeyAt> = self.put_off.drain().collect();
-        for keys in keys.chunks(BATCH_COMMANDS) {
-            let mut look = redis::pipe();
-            for (db, key) in keys {
-                look.cmd("SELECT").arg(db).ignore().cmd("PEXPIRETIME").arg(key);
-            }
-            let times: Vec<i64> =
-                look.query(&mut self.connection).map_err(|error| self.target.error(&error))?;
-            let mut put_back = redis::pipe();
-            for ((db, key), time) in keys.iter().zip(times) {
-                if let Some(time) = u64::try_from(time).ok().and_then(|time| time.checked_sub(LATER_MS)) {
-                    put_back.cmd("SELECT").arg(db).ignore().cmd("PEXPIREAT").arg(key).arg(time).ignore();
-                }
-            }
-            put_back.exec(&mut self.connection).map_err(|error| self.target.error(&error))?;
+    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keeps`, existing keys are not replaced.
+    pub(super) fn copy_to(
+        mut self,
+        target: &Target,
+        keeps: bool,
+        incomplete: &HashSet<(u64, Vec<u8>)>,
+    ) -> Result<Tally, ImportError> {
+        let (connection, mut tally) = (&mut self.connection, Tally::default());
+        for library in server::libraries(connection).map_err(ImportError::staging)? {
+            sink::load_library(target, &library, &mut tally)?;
         }
-        Ok(())
+        let (databases, keys) = server::databases(connection).map_err(ImportError::staging)?;
+        let (mut sink, bar) = (Sink::open(target, keeps)?, bar(keys, server::TEMPLATE));
+        for db in databases {
+            server::each_key(connection, STAGING_NAME, (db, Expiries::Absolute), &bar, |mut key| {
+                if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
+                    return Ok(());
+                }
+                // A deadline that came from a relative TTL was not postponed.
+                key.expiry_ms = key.expiry_ms.map(|at| at.checked_sub(POSTPONEMENT_MS).unwrap_or(at));
+                key.put(db, &mut sink)
+            })?;
+        }
+        bar.finish_and_clear();
+        tally.add(sink.finish()?);
+        Ok(tally)
     }
 }
 
-/// Has the key of a command expire later than it says. Answers all keys that may do so now. `db` is the database, which the command may change.
-fn put_off(words: &mut [Vec<u8>], db: &mut u64) -> Vec<KeyAt> {
-    let [name, arguments @ ..] = words else { return Vec::new() };
-    let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<u64>().ok();
-    let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-    let later = |word: &mut Vec<u8>, unit_ms: u64| {
-        // What was before 1970 is as well at its beginning.
-        *word = (number(word).unwrap_or(0) + LATER_MS / unit_ms).to_string().into_bytes();
+/// The deadline that the staging node gets in place of `at_ms`.
+pub(super) fn postponed(at_ms: u64) -> u64 {
+    at_ms.saturating_add(POSTPONEMENT_MS).min(DEADLINE_MS_MAX)
+}
+
+/// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value is still right.
+fn fails_in_redis_too(error: &ServerError) -> bool {
+    error.code() == "WRONGTYPE" || sink::text(error).starts_with("value is not")
+}
+
+/// Postpones the absolute deadline in a command, if it has one.
+fn postpone_deadline(words: &mut [Vec<u8>]) {
+    let [name, arguments @ ..] = words else { return };
+    let postpone = |word: &mut Vec<u8>, unit_ms: u64| {
+        // A time before 1970 has passed, as has 0.
+        let at_ms = number(word).unwrap_or(0).saturating_mul(unit_ms);
+        *word = (postponed(at_ms) / unit_ms).to_string().into_bytes();
     };
     match (name.to_ascii_lowercase().as_slice(), arguments) {
-        (b"select", [number_of]) => {
-            *db = number(number_of).unwrap_or(*db);
-            Vec::new()
-        }
-        (b"pexpireat", [key, time, ..]) => {
-            later(time, 1);
-            vec![(*db, key.clone())]
-        }
-        (b"expireat", [key, time, ..]) => {
-            later(time, 1_000);
-            vec![(*db, key.clone())]
-        }
-        (b"set", [key, _, options @ ..]) | (b"getex", [key, options @ ..]) => {
-            let units = [("pxat", 1), ("exat", 1_000)];
-            for (unit, unit_ms) in units {
+        (b"pexpireat", [_, time, ..]) => postpone(time, 1),
+        (b"expireat", [_, time, ..]) => postpone(time, 1_000),
+        (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
+            for (unit, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
                 if let Some(at) = options.iter().position(|option| is(option, unit))
                     && let Some(time) = options.get_mut(at + 1)
                 {
-                    later(time, unit_ms);
-                    return vec![(*db, key.clone())];
+                    postpone(time, unit_ms);
                 }
             }
-            Vec::new()
         }
-        (b"restore", [key, time, _, options @ ..]) if options.iter().any(|option| is(option, "absttl")) => {
-            if number(time) != Some(0) {
-                later(time, 1);
-            }
-            vec![(*db, key.clone())]
+        (b"restore" | b"restore-asking", [_, time, _, options @ ..])
+            if number(time) != Some(0) && options.iter().any(|option| is(option, "absttl")) =>
+        {
+            postpone(time, 1);
         }
-        (b"rename" | b"renamenx", [_, to]) => vec![(*db, to.clone())],
-        (b"move", [key, to]) => number(to).map(|to| (to, key.clone())).into_iter().collect(),
-        (b"copy", [_, to, options @ ..]) => {
-            let other = options.iter().position(|option| is(option, "db"));
-            let other = other.and_then(|at| number(options.get(at + 1)?));
-            vec![(other.unwrap_or(*db), to.clone())]
-        }
-        _ => Vec::new(),
+        _ => {}
     }
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+fn number(word: &[u8]) -> Option<u64> {
+    std::str::from_utf8(word).ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -178,31 +210,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_put_off_and_the_keys_known() {
-        let mut db = 0;
-        for (line, expected, keys) in [
-            ("SET k v", "SET k v", ""),
-            ("SET k v PXAT 5", "SET k v PXAT 31536000000005", "0 k"),
-            ("set k v exat 5 nx", "set k v exat 31536000005 nx", "0 k"),
-            ("SELECT 3", "SELECT 3", ""),
-            ("PEXPIREAT k -5", "PEXPIREAT k 31536000000000", "3 k"),
-            ("EXPIREAT k 1 GT", "EXPIREAT k 31536000001 GT", "3 k"),
-            ("RESTORE k 7 d ABSTTL", "RESTORE k 31536000000007 d ABSTTL", "3 k"),
-            ("RESTORE k 0 d ABSTTL", "RESTORE k 0 d ABSTTL", "3 k"),
-            ("RENAME k l", "RENAME k l", "3 l"),
-            ("COPY k l DB 5", "COPY k l DB 5", "5 l"),
-            ("MOVE k 2", "MOVE k 2", "2 k"),
-            ("PEXPIREAT", "PEXPIREAT", ""),
+    fn absolute_deadlines_are_postponed() {
+        for (line, expected) in [
+            ("SET k v", "SET k v"),
+            ("SET k v PX 5", "SET k v PX 5"),
+            ("SET k v PXAT 5", "SET k v PXAT 31536000000005"),
+            ("set k v exat 5 nx", "set k v exat 31536000005 nx"),
+            ("PEXPIREAT k -5", "PEXPIREAT k 31536000000000"),
+            ("PEXPIREAT k 18446744073709551615", "PEXPIREAT k 9223372036854775807"),
+            ("EXPIREAT k 1 GT", "EXPIREAT k 31536000001 GT"),
+            ("RESTORE k 7 d ABSTTL", "RESTORE k 31536000000007 d ABSTTL"),
+            ("RESTORE-ASKING k 7 d ABSTTL", "RESTORE-ASKING k 31536000000007 d ABSTTL"),
+            ("RESTORE k 0 d ABSTTL", "RESTORE k 0 d ABSTTL"),
+            ("PEXPIREAT", "PEXPIREAT"),
         ] {
-            let mut words: Vec<Vec<u8>> = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-            let known = put_off(&mut words, &mut db);
-            let known: Vec<String> =
-                known.iter().map(|(db, key)| format!("{db} {}", String::from_utf8_lossy(key))).collect();
-            assert_eq!(
-                (words.join(&b' '), known.concat()),
-                (expected.as_bytes().to_vec(), keys.to_string()),
-                "{line}"
-            );
+            let mut words: Words = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
+            postpone_deadline(&mut words);
+            assert_eq!(words.join(&b' '), expected.as_bytes(), "{line}");
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Each key comes as it is when it is read. What is changed or deleted afterwards is not looked at again.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use gyre_rdb::restore;
 use indicatif::ProgressBar;
@@ -12,8 +12,7 @@ use redis::{
     RedisError, Value,
 };
 
-use super::files::load_library;
-use super::sink::{Content, Expiry, Sink};
+use super::sink::{Content, Sink, TIMEOUT, load_library};
 use super::{ImportError, Tally, bar};
 use crate::operator::status::Target;
 
@@ -27,15 +26,69 @@ const ANSWER_BYTES: usize = 4 << 20;
 /// Longer strings go on as they came.
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
-const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
+/// The progress bar for a copy of keys.
+pub(super) const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// A key as a server has it.
 pub(super) struct Key {
     pub(super) name: Vec<u8>,
-    /// Milliseconds until it expires.
-    pub(super) ttl_ms: Option<u64>,
+    /// When it expires, as a Unix time in milliseconds.
+    pub(super) expiry_ms: Option<u64>,
     /// What `DUMP` answers.
     pub(super) payload: Vec<u8>,
+}
+
+impl Key {
+    /// Queues the write of this key to database `db`.
+    pub(super) fn put(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
+        // Type 0 is a string, which SET writes faster than RESTORE.
+        let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
+        let content = match &string {
+            Some(Ok(gyre_rdb::Value::String(string))) => Content::String(string),
+            _ => Content::Dumped(&self.payload),
+        };
+        sink.put(db, &self.name, self.expiry_ms, content)
+    }
+}
+
+/// How deadlines are read from a server.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Expiries {
+    /// With `PEXPIRETIME`, which needs Redis 7.
+    Absolute,
+    /// With `PTTL`, added to the destination's clock, which is `skew_ms` ahead of this machine's.
+    Relative { skew_ms: i64 },
+}
+
+impl Expiries {
+    /// Relative to the clock of `target`, or to this machine's if the user may not run `TIME`.
+    fn for_target(target: &Target) -> Expiries {
+        let time =
+            target.ask(&["TIME"]).ok().and_then(|time| redis::from_redis_value::<(i64, i64)>(time).ok());
+        let time_ms =
+            time.map(|(seconds, micros)| seconds.saturating_mul(1_000).saturating_add(micros / 1_000));
+        Expiries::Relative { skew_ms: time_ms.map_or(0, |time_ms| time_ms.saturating_sub_unsigned(now_ms())) }
+    }
+
+    fn command(self) -> &'static str {
+        match self {
+            Expiries::Absolute => "PEXPIRETIME",
+            Expiries::Relative { .. } => "PTTL",
+        }
+    }
+
+    /// The Unix time in milliseconds from which a reply counts that has just arrived.
+    fn origin_ms(self) -> u64 {
+        match self {
+            Expiries::Absolute => 0,
+            Expiries::Relative { skew_ms } => now_ms().saturating_add_signed(skew_ms),
+        }
+    }
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Brings all keys over from the server at `url`; from all of its cluster, if it is in one.
@@ -45,13 +98,17 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
     let failed = |error: RedisError| ImportError::server(&name, &error);
     let mut first = connect(info.clone()).map_err(failed)?;
     let mut tally = Tally::default();
-    for library in libraries(&mut first) {
-        load_library(target, &library, &mut tally)?;
+    match libraries(&mut first) {
+        Ok(libraries) => {
+            libraries.iter().try_for_each(|library| load_library(target, library, &mut tally))?
+        }
+        Err(error) if error.code().is_some() => tally.fail(b"functions (FUNCTION LIST)", &error.to_string()),
+        Err(error) => return Err(failed(error)),
     }
-    let mut sink = Sink::open(target, keeps)?;
+    let (mut sink, expiries) = (Sink::open(target, keeps)?, Expiries::for_target(target));
     let others = masters(&mut first, info.addr()).map_err(failed)?;
     if others.is_empty() {
-        import_from(&mut first, &name, database(url), &mut sink)?;
+        import_from(&mut first, &name, database(url), expiries, &mut sink)?;
     }
     for (host, port) in others {
         let name = format!("{host}:{port}");
@@ -63,14 +120,18 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
         };
         let connection = connect(info.clone().set_addr(address));
         let mut connection = connection.map_err(|error| ImportError::server(&name, &error))?;
-        import_from(&mut connection, &name, None, &mut sink)?;
+        import_from(&mut connection, &name, None, expiries, &mut sink)?;
     }
     tally.add(sink.finish()?);
     Ok(tally)
 }
 
 fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
-    Client::open(info)?.get_connection_with_timeout(CONNECTED_WITHIN)
+    let connection = Client::open(info)?.get_connection_with_timeout(CONNECTED_WITHIN)?;
+    // Without these, a source that vanishes without closing the connection would stall the import forever.
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.set_write_timeout(Some(TIMEOUT))?;
+    Ok(connection)
 }
 
 /// The database that `url` names: `3` of `redis://host:6379/3`.
@@ -82,22 +143,17 @@ fn import_from(
     connection: &mut Connection,
     name: &str,
     only: Option<u64>,
+    expiries: Expiries,
     sink: &mut Sink,
 ) -> Result<(), ImportError> {
-    let (databases, keys) = databases(connection).map_err(|error| ImportError::server(name, &error))?;
+    let found = match only {
+        Some(db) => key_counts(connection).map(|counts| (vec![db], counts.get(&db).copied().unwrap_or(0))),
+        None => databases(connection),
+    };
+    let (databases, keys) = found.map_err(|error| ImportError::server(name, &error))?;
     let bar = bar(keys, TEMPLATE);
-    for db in only.map_or(databases, |only| vec![only]) {
-        each_key(connection, name, db, &bar, |key| {
-            let expiry = key.ttl_ms.map_or(Expiry::Never, |ms| Expiry::InMs(ms.max(1)));
-            // A string is the first of all types.
-            let string = key.payload.starts_with(&[0]).then(|| restore(&key.payload, STRING_BYTES_MAX));
-            match string {
-                Some(Ok(gyre_rdb::Value::String(string))) => {
-                    sink.put(db, &key.name, expiry, Content::String(&string))
-                }
-                _ => sink.put(db, &key.name, expiry, Content::Dumped(&key.payload)),
-            }
-        })?;
+    for db in databases {
+        each_key(connection, name, (db, expiries), &bar, |key| key.put(db, sink))?;
     }
     bar.finish_and_clear();
     Ok(())
@@ -105,18 +161,31 @@ fn import_from(
 
 /// All databases, and about how many keys they have together. Gyre counts with a delay, so one without keys may have some.
 pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
-    let info: String = redis::cmd("INFO").arg("keyspace").query(connection)?;
-    let keys = |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok();
-    let keys = info.lines().filter_map(keys).sum();
-    let mut databases = Vec::new();
+    let (counts, mut databases) = (key_counts(connection)?, Vec::new());
     for db in 0.. {
-        match redis::cmd("SELECT").arg(db).exec(connection) {
-            Ok(()) => databases.push(db),
-            Err(error) if db == 0 || error.is_io_error() => return Err(error),
-            Err(_) => break,
+        let Err(error) = redis::cmd("SELECT").arg(db).exec(connection) else {
+            databases.push(db);
+            continue;
+        };
+        // Any other failure, such as BUSY, must not be taken for the end of the databases.
+        let is_past_last =
+            matches!(error.code(), Some("ERR" | "NOPERM")) && counts.range(db..).next().is_none();
+        if db == 0 || !is_past_last {
+            return Err(error);
         }
+        break;
     }
-    Ok((databases, keys))
+    Ok((databases, counts.values().sum()))
+}
+
+/// The number of keys in each database that `INFO` lists.
+fn key_counts(connection: &mut Connection) -> Result<BTreeMap<u64, u64>, RedisError> {
+    let info: String = redis::cmd("INFO").arg("keyspace").query(connection)?;
+    let count = |line: &str| {
+        let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
+        Some((db.parse().ok()?, rest.split(',').next()?.parse().ok()?))
+    };
+    Ok(info.lines().filter_map(count).collect())
 }
 
 /// The masters of the cluster that the server at `address` is in; none if it is in none.
@@ -143,22 +212,25 @@ fn masters(
 }
 
 /// The sources of its libraries of functions. Older servers have none.
-pub(super) fn libraries(connection: &mut Connection) -> Vec<Vec<u8>> {
-    let all = redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection);
+pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, RedisError> {
+    let all = match redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection) {
+        Err(error) if error.detail().is_some_and(|text| text.starts_with("unknown command")) => Vec::new(),
+        other => other?,
+    };
     let code = |library: &Value| {
         let mut fields = library.as_map_iter()?;
         let (_, code) = fields
             .find(|(name, _)| String::from_redis_value_ref(name).is_ok_and(|name| name == "library_code"))?;
         Vec::from_redis_value_ref(code).ok()
     };
-    all.unwrap_or_default().iter().filter_map(code).collect()
+    Ok(all.iter().filter_map(code).collect())
 }
 
 /// Calls `take` with each key of database `db`, and shows on `bar` how many there were. `name` is the server's, for errors.
 pub(super) fn each_key(
     connection: &mut Connection,
     name: &str,
-    db: u64,
+    (db, expiries): (u64, Expiries),
     bar: &ProgressBar,
     mut take: impl FnMut(Key) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
@@ -171,7 +243,7 @@ pub(super) fn each_key(
         let later = names.split_off(ahead.min(names.len()));
         let mut pipe = redis::pipe();
         for name in &names {
-            pipe.cmd("DUMP").arg(name).cmd("PTTL").arg(name);
+            pipe.cmd("DUMP").arg(name).cmd(expiries.command()).arg(name);
         }
         // With the last keys of a page the next page is asked for.
         let turns = later.is_empty() && next != 0;
@@ -182,14 +254,15 @@ pub(super) fn each_key(
         let replies =
             connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(failed)?;
         let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(failed));
-        let (mut bytes, keys) = (0, names.len());
+        let (mut bytes, keys, origin_ms) = (0, names.len(), expiries.origin_ms());
         for name in names {
             let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
             bar.inc(1);
             // Else it is gone meanwhile.
             if let (Some(Value::BulkString(payload)), Some(Value::Int(ttl @ -1..))) = (payload, ttl) {
                 bytes += payload.len();
-                take(Key { name, ttl_ms: u64::try_from(ttl).ok(), payload })?;
+                let expiry_ms = u64::try_from(ttl).ok().map(|ms| origin_ms.saturating_add(ms));
+                take(Key { name, expiry_ms, payload })?;
             }
         }
         names = later;

@@ -21,17 +21,7 @@ const BATCH_BYTES: usize = 1 << 20;
 const TRIES: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long an answer may take: a large collection needs a while.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// When a key expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Expiry {
-    Never,
-    /// In so many milliseconds, which are not 0.
-    InMs(u64),
-    /// A Unix time in milliseconds.
-    AtMs(u64),
-}
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a key has.
 #[derive(Clone, Copy, Debug)]
@@ -72,15 +62,15 @@ impl Sink {
         Ok(Sink { keeps, batch: Batch::default(), queue, writers, tally })
     }
 
-    /// Has a key written.
+    /// Queues the write of a key that expires at the Unix time `expiry_ms`. The deadline is absolute, so a retry does not extend it.
     pub(super) fn put(
         &mut self,
         db: u64,
         key: &[u8],
-        expiry: Expiry,
+        expiry_ms: Option<u64>,
         content: Content<'_>,
     ) -> Result<(), ImportError> {
-        self.send(db, key, &command(key, expiry, content, self.keeps))
+        self.send(db, key, &command(key, expiry_ms, content, self.keeps))
     }
 
     /// Has `command` run in database `db`, perhaps twice. It writes `key`.
@@ -125,30 +115,25 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// The command that writes a key.
-fn command(key: &[u8], expiry: Expiry, content: Content<'_>, keeps: bool) -> Cmd {
+fn command(key: &[u8], expiry_ms: Option<u64>, content: Content<'_>, keeps: bool) -> Cmd {
+    // SET rejects 0, and for RESTORE it means no deadline.
+    let expiry_ms = expiry_ms.map(|at| at.max(1));
     match content {
         Content::String(string) => {
             let mut set = redis::cmd("SET");
             set.arg(key).arg(string);
-            match expiry {
-                Expiry::Never => &mut set,
-                Expiry::InMs(ms) => set.arg("PX").arg(ms),
-                Expiry::AtMs(ms) => set.arg("PXAT").arg(ms.max(1)),
-            };
+            if let Some(at) = expiry_ms {
+                set.arg("PXAT").arg(at);
+            }
             if keeps {
                 set.arg("NX");
             }
             set
         }
         Content::Dumped(payload) => {
-            let (ms, is_absolute) = match expiry {
-                Expiry::Never => (0, false),
-                Expiry::InMs(ms) => (ms, false),
-                Expiry::AtMs(ms) => (ms.max(1), true),
-            };
             let mut restore = redis::cmd("RESTORE");
-            restore.arg(key).arg(ms).arg(payload);
-            if is_absolute {
+            restore.arg(key).arg(expiry_ms.unwrap_or(0)).arg(payload);
+            if expiry_ms.is_some() {
                 restore.arg("ABSTTL");
             }
             if !keeps {
@@ -167,6 +152,18 @@ pub fn connect(target: &Target) -> Result<redis::Connection, StatusError> {
     Ok(connection)
 }
 
+/// Loads a library of functions, replacing one of the same name.
+pub(super) fn load_library(target: &Target, source: &[u8], tally: &mut Tally) -> Result<(), ImportError> {
+    let mut load = redis::cmd("FUNCTION");
+    load.arg("LOAD").arg("REPLACE").arg(source);
+    let replies = connect(target)?.req_packed_commands(&load.get_packed_command(), 0, 1);
+    if let Some(Value::ServerError(error)) = replies.map_err(|error| target.error(&error))?.first() {
+        let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        tally.fail(name, &text(error));
+    }
+    Ok(())
+}
+
 /// One of the connections.
 struct Writer {
     target: Target,
@@ -180,7 +177,7 @@ impl Writer {
             let next = lock(batches).recv();
             let Ok(batch) = next else { return Ok(()) };
             let mut tries = 1;
-            while let Err(error) = self.write(&batch) {
+            while let Err(error) = self.write(&batch, tries > 1) {
                 if tries == TRIES {
                     return Err(error);
                 }
@@ -205,8 +202,9 @@ impl Writer {
     }
 
     /// Fails if the batch should be tried again.
-    fn write(&mut self, batch: &Batch) -> Result<(), StatusError> {
-        if !self.connection.is_open() {
+    fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), StatusError> {
+        // After a timeout the old connection may hold half a request, or late replies that would be taken for new ones.
+        if is_retry {
             self.connection = connect(&self.target)?;
         }
         // By itself: if it is refused, what follows would go to another database.
@@ -221,7 +219,7 @@ impl Writer {
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
                 Value::ServerError(error) if error.code() == "BUSYKEY" => tally.kept += 1,
-                Value::ServerError(error) => tally.fail(key, &text(error)),
+                Value::ServerError(error) => tally.fail_key(batch.db, key, &text(error)),
                 Value::Nil => tally.kept += 1,
                 _ => tally.keys += 1,
             }
@@ -253,11 +251,11 @@ mod tests {
             text.split("\r\n").skip(2).step_by(2).collect::<Vec<_>>().join(" ")
         };
         let (string, dumped) = (Content::String(b"v"), Content::Dumped(b"d"));
-        assert_eq!(line(Expiry::Never, string, false), "SET k v");
-        assert_eq!(line(Expiry::InMs(5), string, true), "SET k v PX 5 NX");
-        assert_eq!(line(Expiry::AtMs(0), string, false), "SET k v PXAT 1");
-        assert_eq!(line(Expiry::Never, dumped, false), "RESTORE k 0 d REPLACE");
-        assert_eq!(line(Expiry::InMs(5), dumped, true), "RESTORE k 5 d");
-        assert_eq!(line(Expiry::AtMs(0), dumped, false), "RESTORE k 1 d ABSTTL REPLACE");
+        assert_eq!(line(None, string, false), "SET k v");
+        assert_eq!(line(Some(5), string, true), "SET k v PXAT 5 NX");
+        assert_eq!(line(Some(0), string, false), "SET k v PXAT 1");
+        assert_eq!(line(None, dumped, false), "RESTORE k 0 d REPLACE");
+        assert_eq!(line(Some(5), dumped, true), "RESTORE k 5 d ABSTTL");
+        assert_eq!(line(Some(0), dumped, false), "RESTORE k 1 d ABSTTL REPLACE");
     }
 }

@@ -1,0 +1,130 @@
+//! The staging node: a private, temporary single-node server on which `gyre import` replays an append-only file.
+//!
+//! The importer does not start the server itself. It starts a [supervisor](supervise), which stops the server and removes its
+//! directory when the supervisor's standard input is closed. The kernel closes that pipe however the importer ends, so even SIGKILL
+//! leaves no process and no files behind.
+
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use gyre_cluster::modify::STRING_BYTES_MAX;
+
+use super::ImportError;
+use crate::operator::status::Target;
+
+/// The hidden subcommand that runs [`supervise`].
+pub const SUPERVISOR_COMMAND: &str = "import-staging";
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The node's data is disposable, and its limits are as wide as possible: the target cluster decides what it accepts.
+const SETTINGS: [(&str, &str); 12] = [
+    ("GYRE_BIND", "127.0.0.1"),
+    ("GYRE_HTTP_PORT", "0"),
+    ("GYRE_REPLICATION_FACTOR", "1"),
+    ("GYRE_FORMING_SETTLE_MS", "0"),
+    ("GYRE_WORKERS", "1"),
+    ("GYRE_DATABASES", "254"),
+    ("GYRE_MEMORY", "256mb"),
+    ("GYRE_DISK_RESERVE", "16mb"),
+    ("GYRE_APPENDFSYNC", "no"),
+    ("GYRE_MAXCLIENTS", "64"),
+    ("GYRE_REQUEST_TIMEOUT_MS", "600000"),
+    ("GYRE_LOG_LEVEL", "error"),
+];
+
+/// A running staging node. Dropping it stops the node and removes its data.
+pub(super) struct Staging {
+    /// Its address and its random password.
+    pub(super) target: Target,
+    supervisor: Child,
+}
+
+impl Staging {
+    /// Starts an empty node in the system's temporary directory, and waits until it accepts writes.
+    pub(super) fn start() -> Result<Staging, ImportError> {
+        let mut staging = Staging::spawn().map_err(ImportError::staging)?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            // A write is rejected until the ring has formed and the clock has settled.
+            let probe = staging.target.ask(&["FLUSHDB"]);
+            if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
+                return Err(ImportError::staging(format!("it did not start ({status})")));
+            }
+            match probe {
+                Ok(_) => return Ok(staging),
+                Err(error) if Instant::now() > deadline => return Err(ImportError::staging(error)),
+                Err(_) => thread::sleep(POLL_INTERVAL),
+            }
+        }
+    }
+
+    fn spawn() -> io::Result<Staging> {
+        let (port, peer_port) = free_ports()?;
+        let password = random_name();
+        let mut command = Command::new(std::env::current_exe()?);
+        // The operator's settings are meant for the real nodes.
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"GYRE_"))
+        {
+            command.env_remove(name);
+        }
+        command.env_remove("NOTIFY_SOCKET").envs(SETTINGS);
+        command.env("GYRE_PORT", port.to_string()).env("GYRE_PEER_PORT", peer_port.to_string());
+        command.env("GYRE_PROTO_MAX_BULK_LEN", STRING_BYTES_MAX.to_string());
+        // In the environment, because other users can read a command line.
+        command.env("GYRE_REQUIREPASS", &password).env("GYRE_CLUSTER_SECRET", random_name());
+        // A process group of its own, so that Ctrl-C does not end the supervisor before it has cleaned up.
+        command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
+        let host = Ipv4Addr::LOCALHOST.to_string();
+        let target = Target { host, port, user: None, password: Some(password), tls: None };
+        Ok(Staging { target, supervisor: command.spawn()? })
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // `wait` closes the supervisor's standard input first. The supervisor prints its own errors.
+        let _ = self.supervisor.wait();
+    }
+}
+
+/// Runs a server in a new temporary directory until standard input is closed or the server exits, then removes the directory.
+///
+/// # Errors
+/// The directory cannot be created or removed, or the server cannot be started.
+pub fn supervise() -> Result<(), ImportError> {
+    let dir = std::env::temp_dir().join(format!("gyre-import-{}", random_name()));
+    DirBuilder::new().mode(0o700).create(&dir).map_err(ImportError::io(&dir))?;
+    let served = serve_until_input_ends(&dir);
+    served.and(fs::remove_dir_all(&dir)).map_err(ImportError::io(&dir))
+}
+
+fn serve_until_input_ends(dir: &Path) -> io::Result<()> {
+    let mut command = Command::new(std::env::current_exe()?);
+    let mut server = command.arg("server").arg("--dir").arg(dir).stdin(Stdio::null()).spawn()?;
+    let input = thread::spawn(|| io::copy(&mut io::stdin(), &mut io::sink()));
+    while !input.is_finished() && matches!(server.try_wait(), Ok(None)) {
+        thread::sleep(POLL_INTERVAL);
+    }
+    server.kill()?;
+    server.wait().map(drop)
+}
+
+/// Two different loopback ports that were free a moment ago.
+fn free_ports() -> io::Result<(u16, u16)> {
+    let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+    let (first, second) = (bind()?, bind()?);
+    Ok((first.local_addr()?.port(), second.local_addr()?.port()))
+}
+
+fn random_name() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
