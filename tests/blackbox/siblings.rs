@@ -20,6 +20,20 @@ fn error(client: &mut Client, arguments: &[&str]) -> String {
 }
 
 #[test]
+fn writes_with_a_context_are_rejected_in_transactions_and_scripts() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    for command in [&["VC.SET", "k", "", "v"][..], &["VC.DEL", "k", ""]] {
+        assert_eq!(client.run("MULTI"), Reply::ok());
+        assert!(error(&mut client, command).contains("not allowed inside a transaction"));
+        assert!(client.run("EXEC").error().starts_with("EXECABORT"));
+        let script = [&["EVAL", "return redis.call(unpack(ARGV))", "0"], command].concat();
+        assert!(error(&mut client, &script).contains("not allowed from script"));
+    }
+    assert_eq!(client.run("MSET k 1 j 2"), Reply::ok());
+}
+
+#[test]
 fn values_stand_side_by_side_until_a_context_has_seen_them() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();

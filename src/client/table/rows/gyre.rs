@@ -170,7 +170,8 @@ pub(super) const ROWS: &[Command] = &[
         name: "vc.set",
         run: Run::Task(|cx, args| Box::pin(siblings::set(cx, args))),
         arity: -4,
-        flags: flags("write denyoom"),
+        // A write with a context needs a dot from the key's primary, which a transaction's write set cannot issue.
+        flags: flags("write denyoom noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.0.0",
@@ -183,7 +184,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "vc.del",
         run: Run::Task(|cx, args| Box::pin(siblings::delete(cx, args))),
         arity: 3,
-        flags: flags("write"),
+        flags: flags("write noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
