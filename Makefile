@@ -79,8 +79,12 @@ simulate: ## a whole cluster under virtual time, seed after seed (SEEDS=1000 FRO
 	cargo run -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
 		$(if $(SIMULATED_NODES),--nodes $(SIMULATED_NODES)) $(if $(HOURS),--hours $(HOURS))
 
-fuzz: deps ## any bytes to all that reads them, an hour for each target (FUZZ_SECONDS=3600 ONLY="request http")
-	fuzz/run.sh $(FUZZ_SECONDS) $(ONLY)
+fuzz: deps ## any bytes to all that reads them, any command to a cluster; an hour each (FUZZ_SECONDS=3600 ONLY="request commands")
+	$(if $(filter-out commands,$(or $(ONLY),all)),fuzz/run.sh $(FUZZ_SECONDS) $(filter-out commands,$(ONLY)))
+ifneq ($(filter commands,$(or $(ONLY),commands)),)
+	$(WITH_ROCKSDB) cargo build
+	python3 compat/fuzz_commands.py --binary $(TARGET)/debug/gyre --seed new --seconds $(FUZZ_SECONDS)
+endif
 
 blackbox: build ## real processes: outages, crashes, faults, hostile bytes; the tour; does the benchmark run
 	$(BLACKBOX) --test blackbox
@@ -88,6 +92,7 @@ blackbox: build ## real processes: outages, crashes, faults, hostile bytes; the 
 	python3 compat/tour.py --binary $(GYRE)
 	python3 compat/operations.py --binary $(GYRE)
 	python3 compat/hostile.py --binary $(GYRE)
+	python3 compat/fuzz_commands.py --binary $(GYRE)
 	python3 benches/side_by_side.py --binary $(GYRE) --quick --only set,get --pipelines 16 --out $(TARGET)/bench-quick
 	python3 benches/frameworks.py --binary $(GYRE) --quick
 

@@ -79,9 +79,10 @@ class Wire:
     def ask(self, commands):
         """Sends all commands at once and answers one reply for each."""
         self.socket.sendall(b"".join(encode(command) for command in commands))
-        return [self._reply() for _ in commands]
+        return [self.reply() for _ in commands]
 
-    def _reply(self):
+    def reply(self):
+        """The bytes of the next reply."""
         line = self.reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
@@ -90,7 +91,7 @@ class Wire:
             return line + self.reader.read(int(count) + 2)
         if kind in b"*~>%|" and count != b"-1":
             items = int(count) * (2 if kind in b"%|" else 1)
-            return line + b"".join(self._reply() for _ in range(items))
+            return line + b"".join(self.reply() for _ in range(items))
         return line
 
 

@@ -1,0 +1,365 @@
+#!/usr/bin/env python3
+"""Sends every command of the server's table, with edge-case arguments, to a three-node cluster.
+
+Commands are sent one at a time, pipelined, inside MULTI and from scripts; in RESP2 and RESP3; at all consistency levels. The run fails
+if a node panics or exits, a request is not answered, the keys can no longer be written in a transaction through every node, a node's
+resident memory exceeds a limit, or a command was never sent.
+
+A *pass* recreates the keys and sends each command in each mode. It then sends long sequences of related commands to single keys, to
+reach deeper states. Commands with the `admin` flag can lock clients out or take nodes out of the ring, so they go to a disposable
+cluster. All other commands share one cluster for the whole run, so that a leak accumulates.
+
+The seed determines all requests. It does not determine how concurrent connections interleave.
+"""
+
+import argparse
+import collections
+import itertools
+import os
+import random
+import signal
+import sys
+import threading
+import time
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+
+from harness import fuzz_values as values  # noqa: E402
+from harness.fuzz_grammar import Generator, Samples, discover  # noqa: E402
+from harness.fuzz_session import HANG_SECONDS, Finding, Session  # noqa: E402
+from harness.resp import Resp, RespError, Wire  # noqa: E402
+from harness.servers import GyreCluster  # noqa: E402
+
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+MODES = ("plain", "pipelined", "multi", "script")
+CONCURRENT_SESSIONS = 4
+COMMANDS_PER_SESSION = 8
+SEQUENCES_PER_PASS = 40
+COMMANDS_PER_SEQUENCE = 25
+ADMIN_PASS_EVERY = 8
+SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
+RSS_BYTES_MAX = 1 << 30
+"""Far above what the keys, the caches and `STRING_LIMIT` account for."""
+STRING_LIMIT = "1mb"
+"""With the default of 512 MB, a SETBIT may take gigabytes without any fault."""
+NODE_FLAGS = ["--memory", "64mb", "--proto-max-bulk-len", STRING_LIMIT, "--http-port", "0", "--appendfsync", "no"]
+PINNED_SETTINGS = {"requirepass": "", "maxclients": 1_000, "proto-max-bulk-len": STRING_LIMIT}
+"""These are fuzzed as well, but reset by the next request."""
+PANIC_STATUS = 101
+
+
+class Cluster(GyreCluster):
+    """A cluster under test. `is_disposable`: it gets admin commands, so it may reject clients, and its nodes may leave."""
+
+    def __init__(self, binary, is_disposable):
+        super().__init__(binary, extra=NODE_FLAGS)
+        self.is_disposable, self.log_offsets = is_disposable, [0] * len(self.ports)
+        self.rss_peak, self.is_stopped = 0, threading.Event()
+
+    def __enter__(self):
+        super().__enter__()
+        threading.Thread(target=self._watch_memory, daemon=True).start()
+        return self
+
+    def stop(self):
+        self.is_stopped.set()
+        for index, process in enumerate(self.processes):
+            if process:
+                self.kill(index)
+        super().stop()
+
+    def _watch_memory(self):
+        """Kills a node that exceeds the limit, before it exhausts the machine."""
+        while not self.is_stopped.wait(0.05):
+            for process in self.processes:
+                try:
+                    with open(f"/proc/{process.child.pid}/statm", encoding="ascii") as statm:
+                        rss = int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+                except OSError:
+                    continue
+                self.rss_peak = max(self.rss_peak, rss)
+                if rss > RSS_BYTES_MAX:
+                    process.child.kill()
+
+    def check_nodes(self):
+        """Raises `Finding` if a node has panicked, exited or grown too much."""
+        if self.rss_peak > RSS_BYTES_MAX:
+            raise Finding(f"unbounded growth: a node's resident memory reached {self.rss_peak >> 20} MiB")
+        for index, process in enumerate(self.processes):
+            with open(process.log_path, "rb") as log:
+                log.seek(self.log_offsets[index])
+                text = log.read()
+            self.log_offsets[index] += text.rfind(b"\n") + 1
+            if (at := text.find(b"panic")) >= 0:
+                raise Finding(f"node {index} panicked: {text[text.rfind(10, 0, at) + 1 : at + 600].decode(errors='replace')}")
+        for index, process in enumerate(self.processes):
+            status = process.child.poll()
+            if status is not None and (not self.is_disposable or status < 0 or status == PANIC_STATUS):
+                raise Finding(f"node {index} exited with status {status}:\n{process.log_tail()}")
+
+    def check_writable(self):
+        """Writes all keys in one transaction through every node."""
+        transaction = [["MULTI"], *(["SET", key, 1] for key in values.ALL_KEYS + values.ODD_KEYS), ["EXEC"]]
+        for address in self.addresses:
+            deadline = time.monotonic() + HANG_SECONDS
+            while not (reply := ask(address, transaction)[-1]).startswith(b"*"):
+                if self.is_disposable:
+                    break
+                if time.monotonic() > deadline:
+                    raise Finding(f"the keys can no longer be written through {address}: {reply!r}")
+                time.sleep(0.1)
+
+    def accepts_clients(self):
+        """Whether a new client of each node may still run commands."""
+        try:
+            return all(ask(address, [["CONFIG", "GET", "port"]])[0].startswith(b"*") for address in self.addresses)
+        except ConnectionError:
+            return False
+
+    def populate(self):
+        """Recreates the keys, scripts and users that commands refer to; returns the `Samples`."""
+        commands = [["FLUSHALL"], ["FUNCTION", "LOAD", "REPLACE", values.LIBRARY]]
+        commands += [["SCRIPT", "LOAD", script] for script in values.SCRIPTS]
+        commands += [["ACL", "SETUSER", "alice", "reset", "on", ">pw", "~[a-z]*", "&[a-z]*", "+@all"]]
+        commands += [words for key in values.ALL_KEYS for words in values.creation(key)]
+        ask(self.addresses[0], commands)
+        # Notifications take writes off their fast path, so only one node has them.
+        ask(self.addresses[1], [["CONFIG", "SET", "notify-keyspace-events", "AKE"]])
+        ask(self.addresses[2], [["CONFIG", "SET", "slowlog-log-slower-than", 0, "latency-monitor-threshold", 1]])
+        small = [key for key in values.ALL_KEYS if not key.startswith(("large", "long", "dense", "expired"))]
+        with Resp(self.addresses[0], HANG_SECONDS) as node:
+            return Samples(
+                contexts={key: node.call("VC.GET", key)[0] for key in values.KEYS["string"]},
+                payloads={key: payload for key in small if (payload := node.call("DUMP", key))},
+                nodes=[line.split()[0] for line in node.call("CLUSTER", "NODES").splitlines()],
+                settings=sorted(name.decode() for name in node.call("CONFIG", "GET", "*")[::2]),
+            )
+
+
+def ask(address, commands):
+    """The raw replies to `commands`, on a new connection."""
+    wire = Wire(address, HANG_SECONDS)
+    with wire.socket, wire.reader:
+        try:
+            return wire.ask(commands)
+        except TimeoutError:
+            raise Finding(f"hang: {address} did not answer {commands[0][0]} … {commands[-1][0]} in {HANG_SECONDS:g} s") from None
+
+
+class Fuzzer:
+    """The passes of one run, and what they have covered."""
+
+    def __init__(self, binary, seed, cluster):
+        self.binary, self.seed, self.cluster = binary, seed, cluster
+        with Resp(cluster.addresses[0], HANG_SECONDS) as node:
+            self.specs = discover(node)
+        self.data_specs = [spec for spec in self.specs if "admin" not in spec.flags]
+        self.sent, self.succeeded = collections.Counter(), set()
+        self.recent, self.unfinished = collections.deque(maxlen=SESSIONS_SHOWN), []
+
+    def data_pass(self, rng):
+        """Sends each command that is not for administrators, in each mode."""
+        generator = Generator(rng, self.cluster.populate())
+        self._run(self.cluster, self._sessions(generator, self.cluster, self.data_specs))
+        self._run(self.cluster, (self._sequence(generator) for _ in range(SEQUENCES_PER_PASS)))
+        self.cluster.check_writable()
+
+    def admin_pass(self, rng):
+        """Changes every setting and sends each admin command, between other commands. Replaces a cluster that locks clients out."""
+        admin_specs = [spec for spec in self.specs if "admin" in spec.flags]
+        batches = [None, admin_specs + rng.sample(self.data_specs, len(admin_specs)), rng.sample(self.data_specs, 100)]
+        while batches:
+            with Cluster(self.binary, is_disposable=True) as cluster:
+                generator = Generator(rng, cluster.populate())
+                try:
+                    while batches and cluster.accepts_clients():
+                        specs = batches.pop(0)
+                        self._run(cluster, self._sessions(generator, cluster, specs) if specs else self._settings(generator, cluster))
+                    if cluster.accepts_clients():
+                        cluster.check_writable()
+                finally:
+                    cluster.check_nodes()
+
+    def finish(self):
+        """Waits for the sessions that are still open."""
+        for session in self.unfinished:
+            session.join()
+        self._collect(self.cluster)
+
+    def _settings(self, generator, cluster):
+        """Sessions that try several values for every setting. The last value that a node accepts remains in effect."""
+        for address in cluster.addresses:
+            requests = []
+            for name in generator.samples.settings:
+                for value in generator.rng.sample(values.SETTING_VALUES, 5):
+                    requests += self._pinned("config|set", ["CONFIG", "SET", name, value])
+            yield Session(address, requests, "pipelined", may_close=True)
+
+    def _sessions(self, generator, cluster, specs):
+        """Sessions that together send each of `specs` once in each mode."""
+        rng, plans = generator.rng, []
+        for mode in MODES:
+            deck = rng.sample(specs, len(specs))
+            # Otherwise most commands would find no keys.
+            deck = [spec for spec in deck if not spec.name.startswith("flush")]
+            plans += [(mode, deck[at : at + COMMANDS_PER_SESSION]) for at in range(0, len(deck), COMMANDS_PER_SESSION)]
+        rng.shuffle(plans)
+        plans += [(mode, [spec for spec in specs if spec.name.startswith("flush")]) for mode in MODES]
+        for mode, some in plans:
+            # Often twice, so that a command also meets the state that it has left.
+            session = self._session(generator, cluster, mode, [spec for spec in some for _ in range(rng.choice([1, 2]))])
+            yield session
+            if rng.random() < 0.05:
+                yield Session(session.address, session.requests, "abandoned", may_close=True)
+
+    def _sequence(self, generator):
+        """A session that recreates a key, perhaps from a damaged payload, and then sends it many commands of one group."""
+        rng = generator.rng
+        group = rng.choice([spec.group for spec in self.data_specs if values.keys_for(rng, spec.group)])
+        key = rng.choice(list(values.keys_for(rng, group)))
+        generator.focus = [key, key, key, rng.choice(list(values.keys_for(rng, group)))]
+        setup = [["DEL", key], *values.creation(key)]
+        if key in generator.samples.payloads and rng.random() < 0.5:
+            setup += [["RESTORE", key, 0, values.damaged_payload(rng, generator.samples.payloads[key]), "REPLACE"] for _ in range(8)]
+        specs = [spec for spec in self.data_specs if spec.group == group]
+        specs += rng.sample([spec for spec in self.data_specs if spec.group == "generic" and "blocking" not in spec.flags], len(specs) // 6 + 1)
+        return self._session(generator, self.cluster, rng.choice(MODES), rng.choices(specs, k=COMMANDS_PER_SEQUENCE), setup)
+
+    def _session(self, generator, cluster, mode, specs, setup=()):
+        """A session that sends the commands in `setup`, and then one command for each of `specs` in `mode`."""
+        rng, requests = generator.rng, []
+        for spec in specs:
+            self.sent[spec.name, mode] += 1
+            requests += self._wrapped(generator, spec, mode)
+        if mode == "multi":
+            requests = in_transactions(generator, requests)
+        requests = [*(("", words) for words in setup), *prelude(generator), *requests]
+        style = mode if mode in ("plain", "pipelined") else rng.choice(["plain", "pipelined"])
+        return Session(rng.choice(cluster.addresses), requests, style, cluster.is_disposable)
+
+    def _wrapped(self, generator, spec, mode):
+        """The requests that send one command of `spec` in `mode`."""
+        rng, words = generator.rng, generator.command(spec)
+        if mode != "script":
+            return self._pinned(spec.name, words)
+        keys = [generator.key(spec.group) for _ in range(rng.randrange(3))]
+        call = rng.choice([["FCALL", "run"], ["EVAL_RO", values.WRAPPERS[0]], *(["EVAL", script] for script in values.WRAPPERS)])
+        return [(f"{spec.name} in a script", [*call, len(keys), *keys, *words])]
+
+    @staticmethod
+    def _pinned(name, words):
+        pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in words]
+        return [(name, words), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
+
+    def _run(self, cluster, sessions):
+        running = collections.deque()
+        for session in sessions:
+            if len(running) == CONCURRENT_SESSIONS:
+                running.popleft().released.wait()
+                self._collect(cluster)
+            session.start()
+            for group in (running, self.recent, self.unfinished):
+                group.append(session)
+        for session in running:
+            session.released.wait()
+        self._collect(cluster)
+
+    def _collect(self, cluster):
+        """Takes in the results of the sessions that have ended."""
+        ended = [session for session in self.unfinished if not session.is_alive()]
+        for session in ended:
+            self.unfinished.remove(session)
+            self.succeeded |= {name.split()[0] for name in session.succeeded if name}
+            if session.finding:
+                self.recent.append(session)
+        # First, because a panic explains a lost connection.
+        cluster.check_nodes()
+        if finding := next((session.finding for session in ended if session.finding), None):
+            raise Finding(finding)
+
+
+def prelude(generator):
+    """Requests that put a new connection into a random state."""
+    rng = generator.rng
+    level = [*rng.choice([[], ["READ"], ["WRITE"]]), rng.choice(["ONE", "QUORUM", "ALL"]), rng.choice(["SLOPPY", "STRICT"])]
+    tracking = rng.choice([[], ["BCAST"], ["OPTIN"], ["OPTOUT", "NOLOOP"]])
+    choices = [
+        (0.5, "hello", ["HELLO", 3]),
+        (0.6, "consistency", ["CONSISTENCY", *level]),
+        (0.15, "auth", ["AUTH", "alice", "pw"]),
+        (0.15, "client|tracking", ["CLIENT", "TRACKING", "ON", *tracking]),
+    ]
+    return [(name, words) for share, name, words in choices if rng.random() < share]
+
+
+def in_transactions(generator, requests):
+    """`requests` in short transactions, since one command with a wrong arity aborts all others."""
+    rng, wrapped, rest = generator.rng, [], list(requests)
+    while rest:
+        count = rng.randint(1, 4)
+        wrapped += [("watch", ["WATCH", generator.key()])] if rng.random() < 0.2 else []
+        wrapped += [("multi", ["MULTI"]), *rest[:count], ("exec", ["EXEC"]) if rng.random() < 0.97 else ("discard", ["DISCARD"])]
+        del rest[:count]
+    return wrapped
+
+
+def arguments():
+    """The command line."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
+    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    parser.add_argument("--seed", default="1", help="any word; `new` draws one (default: %(default)s)")
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--passes", type=int, default=16, help="run this many passes (default: %(default)s)")
+    length.add_argument("--seconds", type=float, help="start passes for this long")
+    parser.add_argument("--first-pass", type=int, default=0, help="skip earlier passes, to reproduce a finding sooner")
+    return parser.parse_args()
+
+
+def main():
+    """Runs passes until one has a finding or the run is over."""
+    options, started = arguments(), time.monotonic()
+    seed = str(random.randrange(1 << 32)) if options.seed == "new" else options.seed
+    print(f"seed {seed}", flush=True)
+    # So that the nodes are stopped.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with Cluster(options.binary, is_disposable=False) as cluster:
+        fuzzer = Fuzzer(options.binary, seed, cluster)
+        try:
+            try:
+                for done, number in enumerate(itertools.count(options.first_pass), 1):
+                    fuzzer.data_pass(random.Random(f"{seed}/{number}"))
+                    if done == 1 or number % ADMIN_PASS_EVERY == 0:
+                        fuzzer.admin_pass(random.Random(f"{seed}/{number}/admin"))
+                    if done >= options.passes if options.seconds is None else time.monotonic() - started >= options.seconds:
+                        break
+                fuzzer.finish()
+            finally:
+                cluster.check_nodes()
+        except (Finding, OSError, RespError) as finding:
+            print("The last sessions:", *(session.transcript() for session in fuzzer.recent), sep="\n")
+            print(f"FINDING: {finding}\nTo reproduce: {sys.argv[0]} --seed {seed} --first-pass {number} --passes 1")
+            return 1
+    return report(fuzzer, done, time.monotonic() - started)
+
+
+def report(fuzzer, passes, seconds):
+    """Prints the coverage; returns the exit status."""
+    names = [spec.name for spec in fuzzer.specs]
+    unsent = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.sent[name, mode]]
+    # A container without its subcommand is always an error.
+    names = [name for name in names if not any(other.startswith(f"{name}|") for other in names)]
+    only_errors = [name for name in names if name not in fuzzer.succeeded]
+    print(f"only errors: {' '.join(only_errors)}")
+    if unsent:
+        print(f"FAILED: never sent: {', '.join(unsent)}")
+    print(
+        f"{fuzzer.sent.total():,} commands in {passes} passes, {seconds:.0f} s: no finding; {len(names) - len(only_errors)} of "
+        f"{len(names)} commands got a reply that was no error; peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
+    )
+    return 1 if unsent else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

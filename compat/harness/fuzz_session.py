@@ -1,0 +1,151 @@
+"""One connection of the command fuzzer: sends its requests, and checks that each one is answered."""
+
+import contextlib
+import io
+import select
+import threading
+import time
+
+from harness.resp import Resp, RespError, Wire, encode
+
+HANG_SECONDS = 60.0
+"""A connection that receives nothing for this long hangs."""
+UNBLOCK_SECONDS = 0.03
+"""After this much silence a blocking command is ended with `CLIENT UNBLOCK`."""
+RECEIVED_BYTES_MAX = 8 << 20
+"""The fuzzer disconnects rather than read more than this, as any client may."""
+
+IRREGULAR = {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "monitor", "client|reply", "quit"}
+"""After these commands there is not exactly one reply for each request."""
+UNINTERRUPTIBLE = {"wait", "waitaof"}
+"""These wait for seconds, and `CLIENT UNBLOCK` does not end them."""
+
+
+class Finding(Exception):
+    """The server has panicked, hung, or used too much memory."""
+
+
+class _Enough(Exception):
+    """More than `RECEIVED_BYTES_MAX` have arrived."""
+
+
+class _Receiver(io.RawIOBase):
+    """A socket's input, which calls `on_silence` while nothing arrives."""
+
+    def __init__(self, socket, on_silence):
+        self.socket, self.on_silence, self.received = socket, on_silence, 0
+
+    def readable(self):
+        return True
+
+    def readinto(self, buffer):
+        deadline = time.monotonic() + HANG_SECONDS
+        while not select.select([self.socket], [], [], UNBLOCK_SECONDS)[0]:
+            if time.monotonic() > deadline:
+                raise TimeoutError
+            self.on_silence()
+        count = self.socket.recv_into(buffer)
+        self.received += count
+        if self.received > RECEIVED_BYTES_MAX:
+            raise _Enough
+        return count
+
+
+class Session(threading.Thread):
+    """Sends `requests`, which are pairs of a name in the command table and words, to `address`.
+
+    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without reading). With `may_close`,
+    the server may close the connection early. Afterwards `finding` is what went wrong, if anything, and `succeeded` has the names that
+    got a reply other than an error.
+    """
+
+    def __init__(self, address, requests, style, may_close):
+        super().__init__(daemon=True)
+        self.address, self.requests, self.style, self.may_close = address, requests, style, may_close
+        self.finding, self.succeeded, self.answered, self.client_id = None, set(), 0, None
+        self.released = threading.Event()
+        """Set when the session has ended, or is waiting in an `UNINTERRUPTIBLE` command."""
+
+    def run(self):
+        try:
+            wire = Wire(self.address, HANG_SECONDS)
+            with wire.socket:
+                wire.reader.close()
+                wire.reader = io.BufferedReader(_Receiver(wire.socket, self._unblock))
+                self._converse(wire)
+        except TimeoutError:
+            self.finding = f"hang: {self.address} sent nothing for {HANG_SECONDS:g} s after {self.answered} replies"
+        except _Enough:
+            pass
+        except OSError as error:
+            self.finding = None if self.may_close else f"{self.address} after {self.answered} replies: {error}"
+        except (Finding, ValueError) as error:
+            self.finding = f"{self.address} after {self.answered} replies: {error}"
+        finally:
+            self.released.set()
+
+    def _converse(self, wire):
+        self.client_id = wire.ask([["CLIENT", "ID"]])[0][1:-2]
+        # QUIT is allowed in every state, and the server closes the connection only after everything before it is done.
+        requests = [*self.requests, ("quit", ["QUIT"])]
+        unsent = [encode(words) for _, words in requests]
+        if self.style == "abandoned":
+            wire.socket.sendall(b"".join(unsent[:-1]))
+            return
+        for name, _ in requests:
+            count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
+            if unsent:
+                wire.socket.sendall(b"".join(unsent[:count]))
+                del unsent[:count]
+            if name in IRREGULAR:
+                self._drain(wire, name)
+                return
+            self._note(name, self._next_reply(wire))
+
+    def _drain(self, wire, name):
+        """Reads until the server closes the connection. `name` is the first `IRREGULAR` command."""
+        if self.answered == len(self.requests):
+            if (reply := self._next_reply(wire)) != b"+OK\r\n" and not self.may_close:
+                raise Finding(f"a reply too many, or a malformed one: {reply[:200]!r}")
+        # The connection is reset if requests follow an early QUIT.
+        with contextlib.suppress(ConnectionResetError):
+            self._note(name, wire.reader.read())
+
+    @staticmethod
+    def _next_reply(wire):
+        """The next reply that is not a RESP3 push."""
+        while (reply := wire.reply()).startswith(b">"):
+            pass
+        return reply
+
+    def _note(self, name, reply):
+        self.answered += 1
+        if reply and not reply.startswith((b"-", b"+QUEUED")):
+            self.succeeded.add(name)
+
+    def _unblock(self):
+        if any(name in UNINTERRUPTIBLE for name, _ in self.requests[self.answered :]):
+            self.released.set()
+        try:
+            with Resp(self.address) as node:
+                node.call("CLIENT", "UNBLOCK", self.client_id or 0)
+        except (OSError, RespError):
+            # A fuzzed password or client limit may lock the fuzzer out. Then a blocked command cannot be told from a hang.
+            if self.may_close:
+                raise _Enough from None
+
+    def transcript(self):
+        """The requests, one on each line, with the first unanswered one marked."""
+        lines = [f"  {self.address}, {self.style}:"]
+        for index, (_, words) in enumerate(self.requests):
+            lines.append(f"  {'>' if index == self.answered else ' '} " + " ".join(map(_shown, words)))
+        return "\n".join(lines)
+
+
+def _shown(word):
+    """`word` as redis-cli reads it; a long one is shortened."""
+    data = word if isinstance(word, bytes) else str(word).encode()
+    limit = 400 if b"\x00" in data else 60
+    text = "".join(chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in data[:limit])
+    text += f"...({len(data)} bytes)" if len(data) > limit else ""
+    return text if text and not set(text) & set(" \\'") else f'"{text}"'
