@@ -17,6 +17,17 @@ fn sum(client: &mut Client, accounts: usize) -> i64 {
     values.into_iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
 }
 
+/// When each stored row caused a scan of all keys, this blocked a worker for minutes.
+#[test]
+fn a_transaction_on_very_many_keys_is_answered() {
+    const KEYS: usize = 150_000;
+    let cluster = Cluster::start_with(1, &["--request-timeout-ms", "600000"]);
+    let pairs: String = (0..KEYS).map(|key| format!(" {key} v")).collect();
+    let mut client = cluster.client(0);
+    assert_eq!(client.run(&format!("MSET{pairs}")), Reply::ok());
+    assert_eq!(client.run(&format!("EXISTS 0 {}", KEYS - 1)), Reply::Integer(2));
+}
+
 #[test]
 fn what_is_transferred_is_in_one_account_at_any_time() {
     const ACCOUNTS: usize = 4;

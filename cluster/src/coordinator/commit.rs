@@ -376,6 +376,23 @@ impl CommitOp {
         }
     }
 
+    /// Counts `response` if it acknowledges one of several rows that its node is still to store, and returns whether it did.
+    ///
+    /// Such an acknowledgement changes no quorum. Checking the quorums of all keys for each one would take time quadratic in their number.
+    fn count_intermediate_ack(&mut self, response: &Response, is_own: bool) -> bool {
+        let outstanding = match (response.round, &response.content) {
+            (_, Content::Refused(_)) => None,
+            (STORING, _) if is_own => Some(&mut self.storing),
+            (SPREADING, Content::Applied { .. } | Content::Overtaken { .. }) if !is_own => {
+                self.sent.get_mut(&response.from)
+            }
+            _ => None,
+        };
+        let Some(outstanding) = outstanding.filter(|outstanding| **outstanding > 1) else { return false };
+        *outstanding -= 1;
+        true
+    }
+
     /// A row was stored here, or could not be.
     fn stored(&mut self, here: NodeId, is_stored: bool) {
         self.storing = self.storing.saturating_sub(1);
@@ -479,6 +496,9 @@ impl Operation for CommitOp {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let (is_own, round) = (cx.is_self(response.from), response.round);
+        if self.is_decided() && self.count_intermediate_ack(&response, is_own) {
+            return Action::Wait;
+        }
         let action = match (self.phase, &response.content) {
             (Phase::Stale, Content::Held(held)) => {
                 cx.send(
