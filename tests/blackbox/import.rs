@@ -249,7 +249,10 @@ fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
     assert!(failure(&import("")).contains("cut: it ends too early"));
     assert!(failure(&import("swaps")).contains("BGREWRITEAOF"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
-    succeeded(&import("cut"));
+    let cut = import("cut");
+    succeeded(&cut);
+    let warnings = String::from_utf8_lossy(&cut.stderr);
+    assert!(warnings.contains("is cut off") && warnings.contains("has no EXEC"), "{warnings}");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
     // A database that the cluster lacks does not affect the keys of the others.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];

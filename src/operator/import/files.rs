@@ -89,9 +89,8 @@ fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportEr
                 return Err(ImportError::Swaps { file: file.to_path_buf() });
             }
             Ok(_) => has_commands = true,
-            Err(gyre_rdb::Error::Truncated) if is_last => {
-                bar.suspend(|| eprintln!("{}: its last command is cut off, and is left out", file.display()));
-            }
+            // The replay reports it.
+            Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
             Err(error) => return Err(failed(error)),
         }
     }

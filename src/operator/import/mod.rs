@@ -105,7 +105,7 @@ pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportEr
     }
     report_signals().map_err(ImportError::Signals)?;
     // A wrong address or password should not be found only after a long replay.
-    target.ask(&["PING"])?;
+    target.connect()?;
     eprintln!("{NOTICE}");
     let tally = if is_server {
         server::import(target, source, keeps).map_err(ImportError::unfinished)?

@@ -1,6 +1,6 @@
 //! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the cluster.
 //!
-//! A log is not idempotent, and its intermediate states are not data that anybody wants. Replaying it elsewhere means that the cluster
+//! A log is not idempotent, and its intermediate states must not be visible to clients. Replaying it elsewhere means that the cluster
 //! receives only final values, one atomic write for each key, so a failed import leaves missing keys but no wrong ones.
 //!
 //! Like Redis while it loads, the staging node must not expire keys: an `INCR` after a deadline that has since passed would create a new
@@ -70,7 +70,10 @@ impl Replay {
         for command in commands {
             let words = match command {
                 Ok(words) => words,
-                Err(Error::Truncated) => break,
+                Err(Error::Truncated) => {
+                    eprintln!("{}: its last command is cut off, and is left out", file.display());
+                    break;
+                }
                 Err(error) => return Err(ImportError::file(file, error)),
             };
             let Some(name) = words.first() else { continue };
@@ -83,6 +86,9 @@ impl Replay {
             } else {
                 self.push(words, tally)?;
             }
+        }
+        if transaction.is_some() {
+            eprintln!("{}: its last transaction has no EXEC, and is left out", file.display());
         }
         self.flush(tally)
     }
