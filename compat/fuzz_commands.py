@@ -38,6 +38,7 @@ COMMANDS_PER_SESSION = 8
 SEQUENCES_PER_PASS = 40
 COMMANDS_PER_SEQUENCE = 25
 ADMIN_PASS_EVERY = 8
+ADMIN_BATCHES = 3
 SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
 RSS_BYTES_MAX = 1 << 30
 """Far above what the keys, the caches and `STRING_LIMIT` account for."""
@@ -168,7 +169,9 @@ class Fuzzer:
     def admin_pass(self, rng):
         """Changes every setting and sends each admin command, between other commands. Replaces a cluster that locks clients out."""
         admin_specs = [spec for spec in self.specs if "admin" in spec.flags]
-        batches = [None, admin_specs + rng.sample(self.data_specs, len(admin_specs)), rng.sample(self.data_specs, 100)]
+        mixed = [admin_specs + rng.sample(self.data_specs, len(admin_specs)) for _ in range(ADMIN_BATCHES)]
+        # `None` stands for the sessions that change all settings.
+        batches = [mixed[0], None, *mixed[1:]]
         while batches:
             with Cluster(self.binary, is_disposable=True) as cluster:
                 generator = Generator(rng, cluster.populate())
@@ -223,7 +226,8 @@ class Fuzzer:
         if key in generator.samples.payloads and rng.random() < 0.5:
             setup += [["RESTORE", key, 0, values.damaged_payload(rng, generator.samples.payloads[key]), "REPLACE"] for _ in range(8)]
         specs = [spec for spec in self.data_specs if spec.group == group]
-        specs += rng.sample([spec for spec in self.data_specs if spec.group == "generic" and "blocking" not in spec.flags], len(specs) // 6 + 1)
+        generic = [spec for spec in self.data_specs if spec.group == "generic" and "blocking" not in spec.flags]
+        specs += rng.sample(generic, len(specs) // 6 + 1)
         return self._session(generator, self.cluster, rng.choice(MODES), rng.choices(specs, k=COMMANDS_PER_SEQUENCE), setup)
 
     def _session(self, generator, cluster, mode, specs, setup=()):

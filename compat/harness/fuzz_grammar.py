@@ -4,6 +4,9 @@ import dataclasses
 
 from harness import fuzz_values as values
 
+MANY = 300
+"""Repetitions of an argument in a wide command: more than fit in a byte."""
+
 
 @dataclasses.dataclass
 class Spec:
@@ -78,6 +81,8 @@ class Generator:
         rng = self.rng
         # One count for all repeated arguments, so that `numkeys`, keys, weights and stream ids agree.
         self.spec, self.edge_share, self.repeats = spec, rng.choice([0, 0.15, 0.3, 0.6]), rng.choice([1, 1, 1, 2, 2, 3, 20])
+        if self.edge_share == 0 and rng.random() < 0.02:
+            self.repeats = MANY
         words = self._sequence(spec.arguments)
         while rng.random() < 0.15:
             self._mutate(words)
@@ -140,7 +145,8 @@ class Generator:
         """Breaks the grammar: drops, repeats, swaps or inserts words."""
         rng = self.rng
         at, other = rng.randint(0, len(words)), rng.randint(0, len(words))
-        pool = rng.choice([_tokens(self.spec.arguments) or ["NX"]] * 3 + [values.INTEGERS[1], values.DOUBLES[1], values.STRINGS[1], values.ALL_KEYS])
+        keywords = _tokens(self.spec.arguments) or ["NX"]
+        pool = rng.choice([keywords] * 3 + [values.INTEGERS[1], values.DOUBLES[1], values.STRINGS[1], values.ALL_KEYS])
         match rng.randrange(6):
             case 0:
                 del words[at:]

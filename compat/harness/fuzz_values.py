@@ -99,7 +99,8 @@ DOUBLES = (
 )  # fmt: skip
 STRINGS = (
     ["a", "b", "c", "m1", "1"],
-    ["", " ", "\r\n", "a\nb", b"\x00", b"\xff\xfe", "é" * 100, "x" + "€" * 100, b"\xff" * 200, "x" * 70_000, "%s{}", "-", "*", "#", "->",
+    ["", " ", "\r\n", "a\nb", b"\x00", b"\xff\xfe", "é" * 100, "x" + "€" * 100, b"\xff" * 200, "x" * 70_000, "y" * 300_000,
+     "%s{}", "-", "*", "#", "->",
      b"HYLL\x01" + bytes(11) + b"\x7f\xff" * 3, b"HYLL\x00" + bytes(10) + b"\x80" + b"\xff" * 12_288, b"HYLL\x01" + b"\xff" * 20],
 )  # fmt: skip
 PATTERNS = (
@@ -137,7 +138,7 @@ BY_NAME = {
     "type": (["string", "hash", "zset", "stream"], STRINGS[1]),
     "section": (["all", "everything", "keyspace", "commandstats"], STRINGS[1]),
     "event": (["command"], STRINGS[1]),
-    "subcommand": (["get", "list", "log", "latest", "histogram", "len"], STRINGS[1]),
+    "subcommand": (["get", "len", "reset"], STRINGS[1]),
     "arg": (["a", "text", "0", "1", "2", "STREAMS", "STORE"], INTEGERS[1] + STRINGS[1]),
     "username": (["alice", "alice", "bob"], STRINGS[1] + ["default"]),
     "password": (["pw"], STRINGS[1]),
@@ -158,7 +159,7 @@ BY_COMMAND = {
     ("xadd", "id"): (["*", "*", "5-*", "9-9"], STREAM_IDS[1]),
     ("xreadgroup", "id"): ([">", ">", "0"], STREAM_IDS[1]),
     ("xread", "id"): (["$", "0", "1-2"], STREAM_IDS[1]),
-    ("gyre|all", "command"): (["slowlog", "latency", "client", "acl"], _COMMANDS),
+    ("gyre|all", "command"): (["slowlog", "latency"], _COMMANDS),
     **{("sorted-set", name): ([0, 1, -1, 5, *_BOUNDS], DOUBLES[1]) for name in ("min", "max")},
     **{("sorted-set", name): ([0, 0, 1, -1, -1, 5], INTEGERS[1] + 8 * _BOUNDS) for name in ("start", "stop")},
     **{("sorted-set", name): DOUBLES for name in ("increment", "weight")},
@@ -186,7 +187,8 @@ def damaged_payload(rng, payload):
     body = bytearray(payload[:-10])
     for _ in range(rng.randint(1, 3)):
         at = rng.randrange(len(body))
-        new = rng.choice([b"\x00", b"\x01", b"\xff", b"\x7f", rng.randbytes(1), b"\xff" * 8, b"\x81" + b"\xff" * 8, b"\x81\x7f" + b"\xff" * 7])
+        lengths = [b"\x81" + b"\xff" * 8, b"\x81\x7f" + b"\xff" * 7]
+        new = rng.choice([b"\x00", b"\x01", b"\xff", b"\x7f", rng.randbytes(1), b"\xff" * 8, *lengths])
         body[at : at + rng.choice([1, len(new)])] = new
     body += payload[-10:-8]
     return bytes(body) + _crc64(body).to_bytes(8, "little")
