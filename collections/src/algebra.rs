@@ -2,6 +2,8 @@
 //!
 //! A source may be of several kinds, so that sorted sets can be combined with sets.
 
+use std::collections::BTreeSet;
+
 use gyre_storage::{Element, Kind, Place};
 
 use crate::many::{all, behind_destination};
@@ -135,9 +137,16 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
 
 /// The elements of the first source whose names no other has.
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
-    let others = sources.get(1..).unwrap_or_default();
-    let elements = sources.first().copied().into_iter().flat_map(Source::iter);
-    elements.filter(|element| !others.iter().any(|other| other.get(element).is_some()))
+    let first = sources.first().copied();
+    // Probing every other source for every element would cost their product, so the smaller ones are merged.
+    let is_smaller = |other: &Source<'_>| first.is_some_and(|first| other.len() < first.len());
+    let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
+        sources.iter().skip(1).copied().partition(is_smaller);
+    let removed: BTreeSet<u128> =
+        smaller.into_iter().flat_map(Source::iter).map(|element| element.place.at).collect();
+    first.into_iter().flat_map(Source::iter).filter(move |element| {
+        !removed.contains(&{ element.place.at }) && larger.iter().all(|other| other.get(element).is_none())
+    })
 }
 
 #[cfg(test)]

@@ -68,6 +68,18 @@ impl Answer {
         Answer::Integer(flag.into())
     }
 
+    /// The memory that the reply takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Answer>()
+            + match self {
+                Answer::Bytes(bytes) | Answer::Decimal(bytes) => bytes.len(),
+                Answer::Array(items) | Answer::Map(items) | Answer::Set(items) | Answer::Pairs(items) => {
+                    items.iter().map(Answer::memory_bytes).sum()
+                }
+                Answer::Nil | Answer::NilArray | Answer::Ok | Answer::Integer(_) | Answer::Double(_) => 0,
+            }
+    }
+
     /// Appends the encoded form: how nodes tell each other.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (code, many) = match self {

@@ -3,7 +3,8 @@
 use gyre_rdb::Value;
 use gyre_storage::{Element, Kind, UnixMillis};
 
-use crate::{Draft, Stored, score, stream};
+use crate::limits::{check_pending, check_stream_name};
+use crate::{Draft, Refusal, Stored, score, stream};
 
 /// The collection that `key` has, if it has one.
 pub fn dumped(key: &Draft) -> Option<Value> {
@@ -22,6 +23,23 @@ pub fn dumped(key: &Draft) -> Option<Value> {
         () if has(Kind::Stream) => Value::Stream(stream::dumped(key)),
         () => return None,
     })
+}
+
+/// Checks that `value` is within the limits on streams. Call it before [`restored`].
+///
+/// # Errors
+/// A group or consumer name is too long, or is repeated in too many pending entries.
+pub fn check_restorable(value: &Value) -> Result<(), Refusal> {
+    let Value::Stream(stream) = value else { return Ok(()) };
+    for group in &stream.groups {
+        check_stream_name(&group.name)?;
+        group.consumers.iter().try_for_each(|consumer| check_stream_name(&consumer.name))?;
+    }
+    let owners = stream
+        .groups
+        .iter()
+        .flat_map(|group| group.pending.iter().filter_map(|pending| group.consumers.get(pending.consumer)));
+    check_pending(owners.map(|consumer| consumer.name.as_slice()))
 }
 
 /// What is to be [stored](crate::replacement) at `now` to make a key that has `value`; or the string that it is.

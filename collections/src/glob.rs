@@ -1,5 +1,25 @@
 //! Redis's glob patterns (`KEYS`, `SCAN MATCH`, `CONFIG GET`).
 
+use crate::Refusal;
+
+/// The most bytes that a client's pattern may have from its first `*` or `[` on.
+const WILDCARD_PART_BYTES_MAX: usize = 512;
+
+/// Checks a pattern from a client. Matching takes up to as many steps for each byte of the text as the pattern has bytes
+/// after its literal prefix.
+///
+/// # Errors
+/// That part of the pattern is too long.
+pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
+    let prefix = pattern.iter().take_while(|byte| !matches!(byte, b'*' | b'[')).count();
+    if pattern.len() - prefix > WILDCARD_PART_BYTES_MAX {
+        return Err(Refusal::text(
+            "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
+        ));
+    }
+    Ok(())
+}
+
 /// Whether all of `text` matches `pattern`.
 ///
 /// `*` any bytes, `?` one byte, `[abc]`, `[a-z]`, `[^a]` one byte of a class, `\` takes the next byte as it is.

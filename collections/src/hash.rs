@@ -3,6 +3,7 @@
 use gyre_storage::{Element, Kind};
 
 use crate::extended::Extended;
+use crate::limits::check_repetitions;
 use crate::random::draw;
 use crate::words::integer;
 use crate::{Answer, Command, Draft, Refusal};
@@ -63,7 +64,9 @@ fn hget(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
 /// `HMGET key field …`.
 fn hmget(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
-    Ok(Answer::Array(words.iter().map(|field| value_of(key, field)).collect()))
+    let fields: Vec<Option<&Element>> = words.iter().map(|field| key.get(KIND, field)).collect();
+    check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
+    Ok(Answer::Array(fields.into_iter().map(|field| field.map_or(Answer::Nil, value)).collect()))
 }
 
 fn value_of(key: &Draft, field: &[u8]) -> Answer {

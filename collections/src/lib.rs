@@ -16,6 +16,7 @@ mod geo;
 pub mod glob;
 mod hash;
 pub mod hyperloglog;
+mod limits;
 mod list;
 mod many;
 mod named;
@@ -33,7 +34,7 @@ mod words;
 
 pub use answer::{Answer, Malformed, Refusal};
 pub use draft::{Draft, End, Surroundings, actor};
-pub use dump::{dumped, restored};
+pub use dump::{check_restorable, dumped, restored};
 pub use many::{Combined, Keys, ManyKeys, RunMany, Stored};
 pub use named::places;
 pub use replace::replacement;

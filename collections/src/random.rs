@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, Kind};
 
+use crate::limits::REPEATED_REPLY_BYTES_MAX;
 use crate::words::{is, negatable};
 use crate::{Answer, Draft, Refusal};
 
-/// An answer with repetitions is no longer than this, about. Redis would go on until its memory is full.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
 const OUT_OF_RANGE: Refusal = Refusal::text("ERR value is out of range");
 
 /// Answers `[count [with_values]]`: the name of one element; of `count` different ones; of `-count`, perhaps the same ones.
@@ -79,7 +78,7 @@ fn repeated(
         return Ok(Vec::new());
     }
     let least = times.saturating_mul(size_of::<Element>() as u64);
-    let mut room = ANSWER_BYTES_MAX.checked_sub(least).ok_or(OUT_OF_RANGE)?;
+    let mut room = (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(least).ok_or(OUT_OF_RANGE)?;
     let mut chosen = Vec::new();
     for element in (0..times).map_while(|_| key.random(kind)) {
         room = room.checked_sub(bytes_of(&element) as u64).ok_or(OUT_OF_RANGE)?;

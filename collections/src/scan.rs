@@ -83,7 +83,10 @@ impl<'a> Options<'a> {
         let mut options = Options::NONE;
         for pair in words.chunks(2) {
             match pair {
-                [name, pattern] if is(name, "match") => options.pattern = Some(pattern),
+                [name, pattern] if is(name, "match") => {
+                    glob::check(pattern)?;
+                    options.pattern = Some(pattern);
+                }
                 [name, count] if is(name, "count") => {
                     let count = usize::try_from(integer(count)?).ok().filter(|count| *count > 0);
                     options.count = count.ok_or(Refusal::SYNTAX)?;

@@ -116,6 +116,17 @@ impl Sorting {
         }
     }
 
+    /// The memory that [`Sorting::lookups`] takes, in bytes, without the values that are looked up.
+    pub fn lookups_bytes(&self, source: &Draft) -> usize {
+        match (&self.by, kind(source)) {
+            (By::Value(pattern), Ok(kind)) => {
+                let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
+                pattern.lookups_bytes(source.len(kind), element_bytes)
+            }
+            _ => 0,
+        }
+    }
+
     /// Sorts. `weights` are the values of [`Sorting::lookups`], in the same order.
     pub fn run(&self, source: &Draft, weights: &[Option<Vec<u8>>]) -> Result<Sorted, Refusal> {
         let kind = kind(source)?;
@@ -179,6 +190,20 @@ impl Sorting {
 }
 
 impl Sorted {
+    /// The memory that `GET` options add to [`Sorted::lookups`] and [`Sorted::values`], in bytes, without the values that are
+    /// looked up.
+    pub fn get_bytes(&self) -> usize {
+        let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
+        let bytes = self.get.iter().map(|get| match get {
+            Get::Element => element_bytes,
+            Get::Nothing => 0,
+            Get::Value(pattern) => pattern.lookups_bytes(count, element_bytes),
+        });
+        bytes.fold(0, |sum: usize, bytes| {
+            sum.saturating_add(bytes).saturating_add(count * size_of::<Answer>())
+        })
+    }
+
     /// The values to answer.
     pub fn lookups(&self) -> Vec<Lookup> {
         let patterns = |element| {
@@ -224,6 +249,12 @@ impl Pattern {
         let field = arrow.and_then(|arrow| rest.get(arrow + 2..)).filter(|field| !field.is_empty());
         let after = if field.is_some() { rest.get(..arrow?)? } else { rest };
         Some(Pattern { before: before.to_vec(), after: after.to_vec(), field: field.map(<[u8]>::to_vec) })
+    }
+
+    /// The memory that the lookups of `count` elements take, which are `element_bytes` long together.
+    fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
+        let own = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
+        count.saturating_mul(size_of::<Lookup>() + own).saturating_add(element_bytes)
     }
 
     fn fill(&self, element: &[u8]) -> Lookup {

@@ -56,7 +56,8 @@ impl<R: Read> Source<R> {
         self.room = self.value_bytes_max;
     }
 
-    fn spend(&mut self, bytes: u64) -> Result<(), Error> {
+    /// Counts an element of `bytes` against the limit of the present value.
+    pub(crate) fn spend(&mut self, bytes: u64) -> Result<(), Error> {
         let left = self.room.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_BYTES));
         self.room = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
         Ok(())

@@ -166,13 +166,16 @@ fn read_entries<R: Read>(
     let mut pack = Pack::new(Form::Listpack, listpack)?;
     let (_entries, _deleted) = (pack.expect()?, pack.expect()?);
     let count = pack.expect()?.integer()?;
-    let fields = (0..count).map(|_| pack.expect()).collect::<Result<Vec<Packed<'_>>, Error>>()?;
+    let fields = (0..count).map(|_| source.spend(0).and_then(|()| pack.expect()));
+    let fields = fields.collect::<Result<Vec<Packed<'_>>, Error>>()?;
     let _end = pack.expect()?;
     let (master_ms, master_number) = parts(master);
     while let Some(flags) = pack.next() {
         let flags = flags?.integer()?;
         let ms = master_ms.wrapping_add_signed(pack.expect()?.integer()?);
         let number = master_number.wrapping_add_signed(pack.expect()?.integer()?);
+        // An entry without fields takes memory, too.
+        source.spend(0)?;
         let mut words = Vec::new();
         if flags & SAME_FIELDS != 0 {
             for field in &fields {
@@ -198,7 +201,7 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
     let read = if version >= Version::Two { source.length()? } else { u64::MAX };
     let mut pending = source.many(|source| {
         let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
-        source.own(Packed::Bytes(&[]))?;
+        source.spend(0)?;
         Ok(Pending { id, consumer: usize::MAX, delivered_ms, count: source.length()? })
     })?;
     pending.sort_by_key(|pending| pending.id);
@@ -219,8 +222,10 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
         // In Redis 8.8 nobody has these. Here somebody must: he has had them for so long that others may claim them.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
-            let known = pending.iter_mut().filter(|pending| pending.id == id);
-            known.for_each(|pending| pending.consumer = 0);
+            let known = pending.binary_search_by_key(&id, |pending| pending.id).ok();
+            if let Some(known) = known.and_then(|at| pending.get_mut(at)) {
+                known.consumer = 0;
+            }
             if consumers.is_empty() {
                 consumers.push(Consumer { name: Vec::new(), seen_ms: 0, active_ms: None });
             }

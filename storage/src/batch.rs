@@ -15,7 +15,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::cache::{Begun, RowCache};
-use crate::elements::{Patch, PatchedElement};
 use crate::encode::{
     PART_BYTES, PREFIX_BYTES, RowKey, decode_row_key, is_in_parts, put_expiry_key, put_part_key,
     put_part_value, put_row_key, put_row_value, put_varint, row_key_bytes, row_value_bytes,
@@ -198,10 +197,7 @@ impl Batch {
         let at = self.data.len();
         let is_patch = row.cell == Cell::Patch;
         let [key_at, key_end, value_at, end] = if is_patch {
-            let patch = row.body.bytes().and_then(|patch| Patch::read(patch, row.version));
-            for PatchedElement { place, version, content } in patch.unwrap_or_default() {
-                let (cell, body) = (Cell::Element { place }, content.map_or(Body::Tombstone, Body::Value));
-                let element = Row { cell, version, body, ..*row };
+            for element in row.patched_rows() {
                 self.put_row(&element);
                 self.put_due(&element);
             }

@@ -7,6 +7,17 @@ use crc::{CRC_16_XMODEM, Crc, Table};
 /// How many slots the ring is cut into, as in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
 
+/// The limit on the [`repeated_name_bytes`] of one commit.
+pub const REPEATED_NAME_BYTES_MAX: usize = 64 << 20;
+/// A name up to this long adds less to a row than the row's fixed overhead, so it does not count as repeated.
+const SHORT_NAME_BYTES: usize = 64;
+
+/// The write amplification, in bytes, of storing `name` in each of `rows` rows. The storage key of every element
+/// contains the name of its collection, although a request or a message carries that name only once.
+pub fn repeated_name_bytes(name: &[u8], rows: usize) -> usize {
+    name.len().saturating_sub(SHORT_NAME_BYTES).saturating_mul(rows)
+}
+
 /// One of the 16,384 arcs of the ring. Always below [`SLOTS`].
 pub type Slot = u16;
 

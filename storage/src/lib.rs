@@ -46,7 +46,7 @@ pub use engine::memory::MemoryDisk;
 pub use error::StorageError;
 pub use expiry::{Due, ExpiryCursor};
 pub use hints::{ExpiryPass, Hint, HintCounts, HintStats};
-pub use key::{Extent, KeyRef, SLOTS, Slot};
+pub use key::{Extent, KeyRef, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
 pub use options::{FsyncPolicy, Memtable, StoreOptions};
 pub use purge::PurgeHorizon;
 pub use record::{

@@ -6,6 +6,8 @@ pub(crate) mod large;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use crate::encode::{RowKey, RowValue, decode_row_key, decode_row_value, put_key};
 use crate::engine::{Advance, Engine, Tier, Walk};
 use crate::error::StorageError;
@@ -16,6 +18,9 @@ use crate::version::Version;
 
 /// No string is longer: no request is.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
+/// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can only count that
+/// against its memory budget once the read has returned.
+const EXCLUSIVE_BYTES: usize = 16 << 20;
 const NOT_OF_ITS_CELL: &str = "a row's value is not of its cell's kind";
 
 /// Which strings are wanted; the others are left empty.
@@ -30,20 +35,25 @@ pub(crate) enum Strings {
 }
 
 /// What the engine holds of `key`; `None` if it has more than `elements_max` elements, deleted ones included, or finding out would touch the
-/// disk. Putting a long string together counts as that, too: it takes time.
+/// disk. Putting a long string together counts as that, too: it takes time. `assembling` serializes reads of [`EXCLUSIVE_BYTES`] or more.
 pub(crate) fn newest(
     engine: &dyn Engine,
     key: KeyRef<'_>,
     tier: Tier,
     strings: Strings,
     elements_max: usize,
+    assembling: &Mutex<()>,
 ) -> Result<Option<Found>, StorageError> {
     if tier != Tier::Past && strings == Strings::All {
-        let short = newest(engine, key, tier, Strings::Short, elements_max)?;
+        let short = newest(engine, key, tier, Strings::Short, elements_max, assembling)?;
         return match tier {
             _ if !short.as_ref().is_some_and(Found::is_cut) => Ok(short),
             Tier::Memory => Ok(None),
-            _ => newest(engine, key, Tier::Past, strings, elements_max),
+            _ => {
+                let _exclusive =
+                    short.filter(|short| short.cut_bytes >= EXCLUSIVE_BYTES).map(|_| assembling.lock());
+                newest(engine, key, Tier::Past, strings, elements_max, assembling)
+            }
         };
     }
     let mut shared = Vec::with_capacity(key.key.len() + 10);
@@ -73,7 +83,8 @@ pub(crate) struct Found {
     elements: usize,
     long: Option<Long>,
     complete: Option<Record>,
-    is_cut: bool,
+    /// The length of the long string that the record lacks, or 0.
+    cut_bytes: usize,
     /// How long the string is, if it was not wanted.
     pub(crate) bytes_left_out: usize,
 }
@@ -130,7 +141,7 @@ impl Found {
                 } else if strings == Strings::All {
                     self.long = Some(Long::begin(&record, key.version, value.in_parts)?);
                 } else {
-                    self.is_cut = true;
+                    self.cut_bytes = value.in_parts;
                     self.complete = Some(record);
                 }
             }
@@ -162,7 +173,7 @@ impl Found {
 
     /// Whether the record lacks its string, which is long.
     pub(crate) fn is_cut(&self) -> bool {
-        self.is_cut
+        self.cut_bytes > 0
     }
 
     /// How many sibling cells were seen. The record has fewer if some are void.

@@ -1,7 +1,7 @@
 //! Rows: the immutable, versioned unit that replicas store and exchange.
 
-use crate::elements::Place;
-use crate::key::KeyRef;
+use crate::elements::{Patch, PatchedElement, Place};
+use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
@@ -107,7 +107,26 @@ pub struct Row<'a> {
     pub body: Body<'a>,
 }
 
-impl Row<'_> {
+impl<'a> Row<'a> {
+    /// The element rows that a [`Cell::Patch`] stands for. Other rows have none.
+    pub fn patched_rows(self) -> impl ExactSizeIterator<Item = Row<'a>> {
+        let patch = self.body.bytes().filter(|_| self.cell == Cell::Patch);
+        let elements = patch.and_then(|patch| Patch::read(patch, self.version)).unwrap_or_default();
+        elements.into_iter().map(move |PatchedElement { place, version, content }| {
+            let (cell, body) = (Cell::Element { place }, content.map_or(Body::Tombstone, Body::Value));
+            Row { cell, version, body, ..self }
+        })
+    }
+
+    /// The [`repeated_name_bytes`] of the element rows that a patch stands for; 0 for other rows.
+    pub fn repeated_name_bytes(&self) -> usize {
+        // Most names are short, and their patches need not be parsed.
+        match repeated_name_bytes(self.key.key, 1) {
+            0 => 0,
+            _ => repeated_name_bytes(self.key.key, self.patched_rows().len()),
+        }
+    }
+
     /// When the row is to be swept: when its value expires, or the first of its siblings that was not swept. `None` if
     /// there is nothing to sweep.
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {

@@ -102,6 +102,8 @@ pub struct Store {
     large: Mutex<HashMap<u64, Option<Version>>>,
     /// Held by who loads one.
     loading: Mutex<()>,
+    /// Held while a very long string is read.
+    assembling: Mutex<()>,
     futile: Futile,
 }
 
@@ -181,6 +183,7 @@ impl Store {
             large_elements: options.large_elements,
             large: Mutex::default(),
             loading: Mutex::default(),
+            assembling: Mutex::default(),
             futile: Futile::default(),
         };
         // Damage keeps no store from being opened: whoever counts meets it.
@@ -285,7 +288,7 @@ impl Store {
 
     /// `record` of `key` as readers see it.
     fn shown(&self, key: KeyRef<'_>, record: Record) -> Record {
-        self.under_horizon(key.db, self.hide_dead(key, record))
+        self.under_horizon(key.db, self.hide_dead(key, record)).detached()
     }
 
     fn read_tier(
@@ -318,7 +321,16 @@ impl Store {
             }
             (Lookup::Miss(_), _) if self.large.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
-                let read = || read::newest(self.engine.as_ref(), key, tier, strings, self.large_elements);
+                let read = || {
+                    read::newest(
+                        self.engine.as_ref(),
+                        key,
+                        tier,
+                        strings,
+                        self.large_elements,
+                        &self.assembling,
+                    )
+                };
                 let found = if tier == Tier::Memory { self.futile.unless(read) } else { read() };
                 let Some(found) = found? else {
                     if tier == Tier::Disk {

@@ -1,5 +1,7 @@
 //! Streams as Redis has them in its dump files.
 
+use std::collections::BTreeMap;
+
 use gyre_rdb as rdb;
 use gyre_storage::{Elements, Kind, UnixMillis};
 
@@ -26,11 +28,12 @@ pub(crate) fn dumped(key: &Draft) -> rdb::Stream {
 
 fn dumped_group(key: &Draft, group: &Group) -> rdb::Group {
     let mut consumers = group.consumers(key);
+    let mut indexes: BTreeMap<Vec<u8>, usize> =
+        consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
-        let known = consumers.iter().position(|consumer| consumer.name == pending.consumer);
-        let consumer = known.unwrap_or_else(|| {
-            // The other side of a partition has deleted him.
-            consumers.push(Consumer { name: pending.consumer, seen_ms: pending.at_ms, active_ms: None });
+        let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
+            // The other side of a partition has deleted the consumer.
+            consumers.push(Consumer { name: name.clone(), seen_ms: pending.at_ms, active_ms: None });
             consumers.len() - 1
         });
         rdb::Pending { id: pending.id.0, consumer, delivered_ms: pending.at_ms, count: pending.count }

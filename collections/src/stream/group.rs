@@ -3,6 +3,7 @@
 use super::id::Id;
 use super::shown;
 use super::state::{Consumer, Group, Head, require};
+use crate::limits::check_stream_name;
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
@@ -45,6 +46,7 @@ impl Options {
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
 pub(super) fn create(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let [_, name, start, options @ ..] = words else { return Err(Refusal::OPTIONS) };
+    check_stream_name(name)?;
     let (count, options) = (options.len(), Options::parse(options, true)?);
     let is_there = require(key)?;
     if !is_there && !options.may_create {
@@ -101,6 +103,7 @@ pub(super) fn destroy(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusa
 pub(super) fn create_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[name, group, consumer] = words else { return Err(Refusal::OPTIONS) };
     let group = find(key, name, group)?;
+    check_stream_name(consumer)?;
     let is_new = group.consumer(key, consumer).is_none();
     if is_new {
         let consumer = Consumer { name: consumer.to_vec(), seen_ms: key.now().0, active_ms: None };

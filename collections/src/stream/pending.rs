@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use gyre_storage::parse_integer;
+use gyre_storage::{Element, parse_integer};
 
-use super::entry::{place, told};
+use super::entry::{place, told, words as words_of};
 use super::id::Id;
 use super::shown;
 use super::state::{Consumer, Group, Pending, require};
+use crate::limits::{check_pending, check_repetitions, check_stream_name, pending_entries_max};
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
@@ -192,6 +193,13 @@ pub(super) fn xclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal
     let mut claim = Claim::new(key, least_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = rest.iter().map_while(|word| Id::parse(word, 0).ok()).collect();
     claim.parse_options(key, rest.get(ids.len()..).unwrap_or_default())?;
+    check_stream_name(consumer)?;
+    check_pending(ids.iter().map(|_| *consumer))?;
+    if !claim.is_brief {
+        let reply_bytes =
+            |entry: &Element| entry.value().len() + words_of(entry).count() * size_of::<Answer>();
+        check_repetitions(ids.iter().filter_map(|id| key.at(place(*id))), reply_bytes)?;
+    }
     if claim.last > group.last {
         group.begin_at(key, claim.last);
         group.write(key);
@@ -239,6 +247,8 @@ pub(super) fn xautoclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Ref
         }
     }
     let group = find(key, name, group)?;
+    check_stream_name(consumer)?;
+    let count = count.min(pending_entries_max(consumer));
     let mut consumer = asking(key, &group, consumer);
     let (mut claimed, mut deleted, mut looks) = (Vec::new(), Vec::new(), count.saturating_mul(LOOKS));
     let looked_at: Vec<Pending> = group.all_pending(key, start).take(looks.saturating_add(1)).collect();

@@ -7,6 +7,7 @@ use super::id::Id;
 use super::info::Counts;
 use super::state::{Consumer, Group, Head, Pending, require};
 use super::{entry, shown};
+use crate::limits::{check_stream_name, pending_entries_max};
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
@@ -60,6 +61,8 @@ impl<'a> Reading<'a> {
                     ));
                 }
                 [name, group, consumer, rest @ ..] if is(name, "group") => {
+                    check_stream_name(group)?;
+                    check_stream_name(consumer)?;
                     reading.group = Some((group, consumer));
                     rest
                 }
@@ -154,7 +157,7 @@ pub(super) fn xreadgroup(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Ref
     let answer = match start {
         Some(start) => Answer::Array(history(key, &group, &consumer.name, start, count)),
         None => {
-            let delivered = deliver(key, &mut group, count);
+            let delivered = deliver(key, &mut group, count.min(pending_entries_max(&consumer.name)));
             if !is(acknowledged, "noack") && !delivered.is_empty() {
                 consumer.active_ms = Some(now);
                 for (id, _) in &delivered {

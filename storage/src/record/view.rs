@@ -63,6 +63,26 @@ impl Record {
         Some(self.elements().map_or_else(|| Text::from(value), |elements| Text::of(value, elements)))
     }
 
+    /// The memory that the record takes once its string is assembled, in bytes. That exceeds [`Record::bytes`] for a
+    /// sparse string, whose chunks of zeros are not stored.
+    pub fn assembled_bytes(&self) -> usize {
+        let chunked = self.elements().filter(|elements| elements.len(Kind::Chunk) > 0);
+        self.bytes().max(chunked.map_or(0, |elements| Text::of(&[], elements).len()))
+    }
+
+    /// The same record. If it is a sparse string, [`Record::view`] no longer leaves the assembled string with the
+    /// clones made so far: a cache would hold hundreds of megabytes for a record that it counts as one chunk.
+    #[must_use]
+    pub fn detached(self) -> Record {
+        match self.collection() {
+            Some(shared) if self.assembled_bytes() / 2 > self.bytes() => {
+                let own = Arc::new(Collection::clone(shared));
+                self.with_collection(Some(own))
+            }
+            _ => self,
+        }
+    }
+
     /// Whether there is a string, be it expired, beside counters and siblings.
     pub(super) fn has_string(&self) -> bool {
         let has_value = self.register().is_some_and(|register| register.value.is_some());

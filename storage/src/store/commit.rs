@@ -8,7 +8,7 @@ use crate::cache;
 use crate::changes::Change;
 use crate::encode::{decode_row_key, decode_row_value, row_of};
 use crate::error::StorageError;
-use crate::key::KeyRef;
+use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 use crate::options::FsyncPolicy;
 use crate::row::{Cell, Row};
 
@@ -36,6 +36,29 @@ impl Store {
         // The commit meets the same error, and says so.
         let _ = self.engine.make_room();
         self.commit(batch)
+    }
+
+    /// Adds `rows` to `batch`, and commits the batch whenever their key names would exceed [`REPEATED_NAME_BYTES_MAX`].
+    /// The caller commits the rest. For repairs, whose rows need not be stored atomically. May block.
+    ///
+    /// # Errors
+    /// As [`Store::commit`]. Earlier rows may be stored.
+    pub fn push_in_parts<'a>(
+        &self,
+        batch: &mut Batch,
+        rows: impl IntoIterator<Item = Row<'a>>,
+    ) -> Result<(), StorageError> {
+        let mut repeated_bytes = 0;
+        for row in rows {
+            let bytes = repeated_name_bytes(row.key.key, 1);
+            if repeated_bytes + bytes > REPEATED_NAME_BYTES_MAX {
+                self.commit_patiently(batch)?;
+                repeated_bytes = 0;
+            }
+            repeated_bytes += bytes;
+            batch.push(&row);
+        }
+        Ok(())
     }
 
     /// Others may have what this node could not store of the cells that only it writes. Its next row of such a cell goes on

@@ -88,7 +88,14 @@ impl Store {
         }
         let found = match key.extent {
             Extent::Places(places) => Some(self.open_large(key)?.excerpt(places)?),
-            _ => read::newest(self.engine.as_ref(), key, Tier::Disk, Strings::All, self.large_elements)?,
+            _ => read::newest(
+                self.engine.as_ref(),
+                key,
+                Tier::Disk,
+                Strings::All,
+                self.large_elements,
+                &self.assembling,
+            )?,
         };
         Ok(found.map(Found::into_record).map(|record| self.shown(key, record)))
     }

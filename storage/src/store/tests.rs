@@ -241,3 +241,32 @@ fn horizons_are_durable_and_never_fall() {
     assert_eq!(store.count_keys(&SlotSet::all(), now).unwrap()[0].keys, 1);
     assert_eq!(store.scan(Some(0), 0, scan::PREFIX_END, 10, 1000, true).unwrap().entries.len(), 1);
 }
+
+#[test]
+fn a_repair_of_a_long_name_is_committed_in_bounded_parts() {
+    let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
+    let name = vec![b'k'; 1 << 20];
+    let key = KeyRef::new(0, &name);
+    let rows = (0..70).map(|at| {
+        let cell = Cell::Element { place: crate::Place { kind: crate::Kind::List, at } };
+        Row { key, cell, ..row(b"", 1, Body::Value(b"\0v")) }
+    });
+    let mut batch = store.batch();
+    store.push_in_parts(&mut batch, rows).unwrap();
+    assert_eq!(batch.len(), 70 - (crate::REPEATED_NAME_BYTES_MAX >> 20));
+    store.commit(&mut batch).unwrap();
+    assert_eq!(store.read(key).unwrap().elements().unwrap().len(crate::Kind::List), 70);
+}
+
+#[test]
+fn readers_of_a_sparse_string_do_not_leave_it_assembled_in_the_cache() {
+    let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
+    let cell = Cell::Element { place: crate::Place::chunk(1_000) };
+    let chunk = Row { cell, ..row(b"k", 1, Body::Value(b"\0x")) };
+    commit(&store, &[chunk]).unwrap();
+    let records = [(); 3].map(|()| store.read(chunk.key).unwrap());
+    let [first, second, third] =
+        records.each_ref().map(|record| record.view(crate::UnixMillis(0)).unwrap().text().unwrap().as_ptr());
+    assert!(first != second && second != third);
+    assert_eq!(records[0].assembled_bytes(), 1_000 * crate::CHUNK_BYTES + 1);
+}

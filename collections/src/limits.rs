@@ -1,0 +1,61 @@
+//! Limits on commands whose cost is a product of two inputs (`docs/limits.md`). Commands check them before they change anything.
+
+use std::collections::BTreeSet;
+
+use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
+
+use crate::Refusal;
+
+/// The most that a reply may spend on repetitions of the same elements, in bytes. Redis continues until it runs out of memory.
+pub(crate) const REPEATED_REPLY_BYTES_MAX: usize = 128 << 20;
+/// The longest name of a consumer group or a consumer.
+const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
+
+/// Checks the size of a reply that contains `elements`, each taking `reply_bytes`. Only repetitions count: the rest is
+/// proportional to the stored data.
+pub(crate) fn check_repetitions<'a>(
+    elements: impl Iterator<Item = &'a Element> + Clone,
+    reply_bytes: impl Fn(&Element) -> usize,
+) -> Result<(), Refusal> {
+    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
+    // Most replies are too small to need the set.
+    let mut sums = elements.clone().scan(0, |sum, element| {
+        *sum += reply_bytes(element);
+        Some(*sum)
+    });
+    if sums.all(|sum| sum <= REPEATED_REPLY_BYTES_MAX) {
+        return Ok(());
+    }
+    for element in elements.filter(|element| !seen.insert(element.place)) {
+        bytes += reply_bytes(element);
+        if bytes > REPEATED_REPLY_BYTES_MAX {
+            return Err(Refusal::text(
+                "ERR repeated elements add more than 128 MiB to the reply: name each element once",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the name of a consumer group or a consumer.
+pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), Refusal> {
+    if name.len() > STREAM_NAME_BYTES_MAX {
+        return Err(Refusal::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
+    }
+    Ok(())
+}
+
+/// How many entries one command may assign to `consumer`, whose name is stored in each pending entry.
+pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
+    REPEATED_NAME_BYTES_MAX.checked_div(repeated_name_bytes(consumer, 1)).unwrap_or(usize::MAX)
+}
+
+/// Checks that one command may store a pending entry for each of `consumers`.
+pub(crate) fn check_pending<'a>(consumers: impl Iterator<Item = &'a [u8]>) -> Result<(), Refusal> {
+    if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
+        return Err(Refusal::text(
+            "ERR consumer name length times number of pending entries exceeds 64 MiB: use a shorter name, or fewer entries",
+        ));
+    }
+    Ok(())
+}
