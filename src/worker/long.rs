@@ -12,7 +12,9 @@ use bytes::Bytes;
 use gyre_cluster::coordinator::{Shell as _, Ticket};
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
-use gyre_storage::{Body, Cell, KeyRef, Record, Row, StorageError, Store, UnixMillis, Version};
+use gyre_storage::{
+    Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Record, Row, StorageError, Store, UnixMillis, Version,
+};
 
 use crate::peer::link::time_to_store;
 use crate::peer::operands::Operands;
@@ -40,7 +42,7 @@ impl LongRow {
     /// `row`, if its string is long. What follows the commit is as `is_asking` says in [`super::shell::Applying`].
     pub fn of(ticket: Ticket, row: &Row<'_>, is_asking: bool, operands: &mut Operands) -> Option<LongRow> {
         let Body::Value(value) = row.body else { return None };
-        (value.len() >= LONG_BYTES).then(|| LongRow {
+        (value.len() + row.repeated_name_bytes() >= LONG_BYTES).then(|| LongRow {
             ticket,
             is_asking,
             db: row.key.db,
@@ -68,7 +70,12 @@ impl LongRow {
         let LongRow { cell, version, expiry, .. } = *self;
         let mut batch = store.batch();
         let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
-        batch.push_shared(&row, Arc::new(self.value.clone()));
+        if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
+            // Only a repair is this large: a client's write, which must be atomic, is rejected at this limit.
+            store.push_in_parts(&mut batch, row.patched_rows())?;
+        } else {
+            batch.push_shared(&row, Arc::new(self.value.clone()));
+        }
         for target in &self.hints {
             store.hint(&mut batch, target.0, key, version);
         }
@@ -116,7 +123,9 @@ pub async fn store(worker: Rc<Worker>, row: LongRow) {
         let time = time_to_store(row.value.len());
         worker.step(|turn| turn.core.moved(request, turn.now.mono + time));
     }
+    let touched = node.waits.touched(std::iter::once(hash));
     let result = moving(&worker, ticket, takes_writes, blocking(move || row.commit(&store))).await;
+    node.waits.committed(&node.store, worker.now().wall, touched);
     drop(turn);
     if let Err(error) = &result {
         storekeeping::log(error, "commit");

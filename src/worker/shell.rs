@@ -295,7 +295,7 @@ impl coordinator::Shell for Shell {
         let is_for_later = link_to_fill(ticket).is_some_and(|link| !self.outboxes.has_room_back(link));
         match if is_for_later { Ok(None) } else { read(&self.node.store, key) } {
             Ok(Some(record)) if !self.node.locks.is_withheld(key.hash64()) => {
-                self.found = Found::Bytes(record.bytes());
+                self.found = Found::Bytes(record.assembled_bytes());
                 Some(record)
             }
             // A failing store is reported by the blocking read, which asks it again.

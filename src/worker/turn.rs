@@ -200,26 +200,37 @@ async fn read_when_there_is_room(worker: Rc<Worker>, read: DiskRead) {
     read_from_disk(worker, vec![read]).await;
 }
 
+/// A batch of disk reads delivers its records once they take this much memory, and then continues.
+const READ_BATCH_BYTES_MAX: usize = 16 << 20;
+
 async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
-    let store = Arc::clone(&worker.node().store);
-    let read = move |read: DiskRead| {
-        let found = store.read_ready(read.key.key(), !wants_versions(read.ticket));
-        (read, noted(found, "read from disk"))
-    };
-    let (found, took) = blocking(move || {
-        let begun = Instant::now();
-        (reads.into_iter().map(read).collect::<Vec<_>>(), begun.elapsed())
-    })
-    .await;
-    worker.read_took.set(took / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
-    worker.step(|turn| {
-        for (read, found) in found {
-            match found {
-                Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
-                found => show(turn, read, found.flatten()),
+    let mut reads = reads.into_iter();
+    while reads.len() > 0 {
+        let store = Arc::clone(&worker.node().store);
+        let (found, took, rest) = blocking(move || {
+            let (begun, mut found, mut bytes) = (Instant::now(), Vec::with_capacity(reads.len()), 0);
+            while bytes < READ_BATCH_BYTES_MAX
+                && let Some(read) = reads.next()
+            {
+                let record =
+                    noted(store.read_ready(read.key.key(), !wants_versions(read.ticket)), "read from disk");
+                bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
+                found.push((read, record));
             }
-        }
-    });
+            (found, begun.elapsed(), reads)
+        })
+        .await;
+        reads = rest;
+        worker.read_took.set(took / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
+        worker.step(|turn| {
+            for (read, found) in found {
+                match found {
+                    Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
+                    found => show(turn, read, found.flatten()),
+                }
+            }
+        });
+    }
 }
 
 /// Hands in what was `found` on the disk, once its key is not withheld.

@@ -245,11 +245,12 @@ impl ModifyOp {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let is_run = matches!(self.modify, ModifyBuf::Run(_));
         let actor = if is_run { cx.env.pusher(cx.key.slot()) } else { config.actor };
-        if self.group.is_empty() {
-            modify::apply(&self.modify.modify(), record, now, actor)
+        let change = if self.group.is_empty() {
+            modify::apply(&self.modify.modify(), record, now, actor)?
         } else {
-            Ok(self.group.apply(&self.modify, record, now, actor))
-        }
+            self.group.apply(&self.modify, record, now, actor)
+        };
+        change.checked(cx.key)
     }
 
     /// This node's record is known.
@@ -354,7 +355,7 @@ impl ModifyOp {
         let seen = modify::seen_in_context(&modify, record)?;
         let version = cx.env.stamp_after(cx.now, seen);
         let dot = Dot { event: version.hlc.0, actor };
-        Ok((modify::apply_in_context(&modify, record, cx.now.wall, dot)?, version))
+        Ok((modify::apply_in_context(&modify, record, cx.now.wall, dot)?.checked(cx.key)?, version))
     }
 
     /// Goes on as far as the answers allow.

@@ -15,7 +15,7 @@
 
 mod compare;
 
-use gyre_storage::{KeyRef, Record, RecordBuilder};
+use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
 
 use self::compare::Comparing;
 use super::Coordinator;
@@ -569,9 +569,21 @@ pub(super) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
     cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
 }
 
+/// Elements whose rows would repeat more bytes of their key's name go to the shell as one patch, which holds it once.
+const PATCHED_FROM_BYTES: usize = 1 << 20;
+
 /// Stores every row of `rows` here. The rows of one turn are committed together or in order, so the last one's result
 /// is the result of all.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
+    if repeated_name_bytes(key.key, 1) > 0
+        && rows
+            .elements()
+            .is_some_and(|all| repeated_name_bytes(key.key, all.rows().count()) > PATCHED_FROM_BYTES)
+    {
+        return rows.each_row(key, |row| {
+            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Nobody }, row)
+        });
+    }
     let mut rows = rows.rows(key).peekable();
     while let Some(row) = rows.next() {
         shell.apply(if rows.peek().is_some() { Ticket::Nobody } else { ticket }, &row);

@@ -22,6 +22,7 @@ use super::shell::{OpId, Shell, Tag, Ticket};
 use super::statistics::OperationClass;
 use crate::level::{Level, Quorum, Verdict};
 use crate::message::{HintTargets, Message, Reason, RequestId};
+use crate::modify::limits;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::{PLACES_MAX, bit};
@@ -44,6 +45,10 @@ impl Coordinator {
         self.hot.note(now.mono, key, true);
         let Level { consistency: level, quorums } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Write, level };
+        if let (Some(_), Err(error)) = (value, limits::check_string(key.key)) {
+            self.end(shell, origin, Outcome::Refused(error));
+            return None;
+        }
         let replicas = self.env.replicas(key, quorums);
         let quorum = replicas.quorum(level);
         let replicas = if value.is_none() { replicas.without_room(quorum) } else { replicas };

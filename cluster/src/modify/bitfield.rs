@@ -1,5 +1,7 @@
 //! BITFIELD: integers of any width, anywhere in a string.
 
+use std::ops::Range;
+
 use gyre_collections::Answer;
 use gyre_storage::Text;
 
@@ -158,14 +160,16 @@ pub(super) fn run(string: &Edited<'_>, steps: &[BitStep]) -> Result<Change, Modi
     let length_min = written.map(|step| step.field.bytes().1).max().unwrap_or(0);
     check_length(length_min, STRING_BYTES_MAX)?;
     let length = length_min.max(string.len());
-    let end = steps.iter().map(|step| step.field.bytes().1).max().unwrap_or(0).min(length);
-    let start = steps.iter().map(|step| step.field.bytes().0).min().unwrap_or(0).min(end);
-    let run = |step: &BitStep, bytes: &mut [u8]| {
-        let offset = step.field.offset.saturating_sub(start as u64 * 8);
-        BitStep { field: BitField { offset, ..step.field }, ..*step }.run(bytes)
-    };
-    let (row, replies) = string.change(start..end, |bytes| {
-        steps.iter().map(|step| run(step, bytes).map_or(Answer::Nil, Answer::Integer)).collect()
+    let ranges = steps.iter().map(|step| step.field.bytes());
+    let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
+    let (row, replies) = string.change_ranges(&ranges, |bytes, locate| {
+        let run = |(step, range): (&BitStep, &Range<usize>)| {
+            // A field beyond the end of the string is only read, and reads as zeros.
+            let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
+            let field = BitField { offset: start as u64 * 8 + step.field.offset % 8, ..step.field };
+            BitStep { field, ..*step }.run(bytes).map_or(Answer::Nil, Answer::Integer)
+        };
+        steps.iter().zip(&ranges).map(run).collect()
     });
     let reply = ModifyReply::Answers(vec![Ok(Answer::Array(replies))]);
     Ok(Change { row, reply, crowd: None })

@@ -42,44 +42,70 @@ impl<'a> Edited<'a> {
         range: Range<usize>,
         write: impl FnOnce(&mut [u8]) -> R,
     ) -> (Option<NewRow>, R) {
-        if let Some(text) = self.text.filter(|text| text.len().max(range.end) > CHANGED_WHOLE_BYTES_MAX) {
-            let (patch, result) = self.change_chunks(&text, range, write);
+        self.change_ranges(std::slice::from_ref(&range), |bytes, locate| {
+            let start = locate(range.start);
+            write(bytes.get_mut(start..start + range.len()).unwrap_or_default())
+        })
+    }
+
+    /// As [`Edited::change`], for several ranges, at a cost that does not depend on the gaps between them. `write` receives a buffer
+    /// in which each range is contiguous, and a function from an offset in the string to its index in the buffer.
+    pub(super) fn change_ranges<R>(
+        &self,
+        ranges: &[Range<usize>],
+        write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
+    ) -> (Option<NewRow>, R) {
+        let length = ranges.iter().map(|range| range.end).fold(self.len(), usize::max);
+        if let Some(text) = self.text.filter(|_| length > CHANGED_WHOLE_BYTES_MAX) {
+            let (patch, result) = self.change_chunks(&text, length, ranges, write);
             return (patch.map(elements::of_patch), result);
         }
         let live = self.live.as_ref();
         let present = live.map_or(&[][..], |live| &live.value);
-        let mut string = Vec::with_capacity(range.end.max(present.len()));
+        let mut string = Vec::with_capacity(length);
         string.extend_from_slice(present);
-        string.resize(range.end.max(present.len()), 0);
-        let result = write(string.get_mut(range).unwrap_or_default());
+        string.resize(length, 0);
+        let result = write(&mut string, &|offset| offset);
         let is_same = live.is_none_or(Live::is_raw) && string == present;
         ((!is_same).then(|| Live::replaced(live, string, Some(Form::Raw), self.now)), result)
     }
 
+    /// Changes the chunks that `ranges` touch. The string is `length` bytes long afterwards.
     fn change_chunks<R>(
         &self,
         text: &Text<'_>,
-        range: Range<usize>,
-        write: impl FnOnce(&mut [u8]) -> R,
+        length: usize,
+        ranges: &[Range<usize>],
+        write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
     ) -> (Option<Patch>, R) {
-        let length = text.len().max(range.end);
-        let start = range.start / CHUNK_BYTES * CHUNK_BYTES;
-        let end = range.end.next_multiple_of(CHUNK_BYTES).min(length);
-        let present = text.get(start..end);
-        let mut bytes = present.to_vec();
-        bytes.resize(end - start, 0);
-        let result = write(bytes.get_mut(range.start - start..range.end - start).unwrap_or_default());
-        if bytes == *present {
-            return (None, result);
+        let touched = ranges.iter().filter(|range| !range.is_empty());
+        let mut indexes: Vec<usize> =
+            touched.flat_map(|range| range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).collect();
+        indexes.sort_unstable();
+        indexes.dedup();
+        let old = |index: usize| text.get(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
+        let mut bytes = Vec::with_capacity(indexes.len() * CHUNK_BYTES);
+        for &index in &indexes {
+            let end = bytes.len() + CHUNK_BYTES.min(length - index * CHUNK_BYTES);
+            bytes.extend_from_slice(&old(index));
+            bytes.resize(end, 0);
         }
+        let locate = |offset: usize| {
+            indexes.partition_point(|index| *index < offset / CHUNK_BYTES) * CHUNK_BYTES
+                + offset % CHUNK_BYTES
+        };
+        let result = write(&mut bytes, &locate);
         // What no chunk says is zero.
-        let mut patch = Patch::default();
-        for (index, chunk) in (start / CHUNK_BYTES..).zip(bytes.chunks(CHUNK_BYTES)) {
-            let old = text.get(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
-            let is_last = index * CHUNK_BYTES + chunk.len() == length;
-            if is_last || *old != *chunk {
+        let (mut patch, mut is_changed) = (Patch::default(), false);
+        for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
+            let (is_new, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
+            if is_last || is_new {
                 patch.put(Place::chunk(index), b"", chunk);
             }
+            is_changed |= is_new;
+        }
+        if !is_changed {
+            return (None, result);
         }
         if self.record.has_expired(self.now) {
             elements::renew(&mut patch, self.record);

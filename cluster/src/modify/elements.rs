@@ -7,6 +7,12 @@ use super::{Change, ExpiryChange, Modify, ModifyError, ModifyReply, NewBody, New
 
 const UNKNOWN: Refusal = Refusal::text("ERR the node that leads the key does not know the command");
 
+/// Once the replies of commands that are applied together exceed this size, the remaining commands are rejected.
+const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
+const GROUP_FULL: Refusal = Refusal::text(
+    "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
+);
+
 /// Most commands have no more bytes, and no more words.
 const USUAL_BYTES: usize = 128;
 const USUAL_WORDS: usize = 16;
@@ -96,11 +102,15 @@ pub fn draft(record: &Record, now: UnixMillis, actor: u64) -> Draft {
     Draft::new(elements.cloned().unwrap_or_default(), string, around)
 }
 
-/// Runs the commands that `bytes` are, one after the other. What is refused changes nothing.
-pub(super) fn run(bytes: &[u8], draft: &mut Draft) -> ModifyReply {
+/// Runs the commands that `bytes` are, one after the other. What is refused changes nothing. `reply_bytes` sums up the replies of all
+/// commands that run on `draft`.
+pub(super) fn run(bytes: &[u8], draft: &mut Draft, reply_bytes: &mut usize) -> ModifyReply {
     let (mut answers, mut commands) = (Vec::new(), Commands::of(bytes));
     while let Some(words) = commands.next() {
-        answers.push(run_one(words, draft));
+        let answer =
+            if *reply_bytes > GROUP_REPLY_BYTES_MAX { Err(GROUP_FULL) } else { run_one(words, draft) };
+        *reply_bytes += answer.as_ref().map_or(0, Answer::memory_bytes);
+        answers.push(answer);
     }
     ModifyReply::Answers(answers)
 }

@@ -17,6 +17,7 @@ mod counter;
 mod edit;
 mod elements;
 mod expiry;
+pub mod limits;
 mod set;
 mod siblings;
 #[cfg(test)]
@@ -311,6 +312,23 @@ pub enum ModifyError {
         "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
     )]
     ContextAhead,
+    /// The key's name is longer than [`limits::KEY_BYTES_MAX`], or than [`limits::COLLECTION_KEY_BYTES_MAX`].
+    #[error(
+        "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
+    )]
+    KeyTooLong,
+    /// The write exceeds [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
+    #[error(
+        "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
+    )]
+    KeyRepeatedTooOften,
+}
+
+impl ModifyError {
+    /// Whether the write exceeds one of the [`limits`], which Redis does not have.
+    pub fn is_over_limit(self) -> bool {
+        matches!(self, ModifyError::KeyTooLong | ModifyError::KeyRepeatedTooOften)
+    }
 }
 
 /// The content of a row to be written, owning its bytes.
@@ -392,6 +410,12 @@ pub enum Crowd {
 }
 
 impl Change {
+    /// The change itself, unless writing it to `key` would exceed the [`limits`].
+    pub(crate) fn checked(self, key: KeyRef<'_>) -> Result<Change, ModifyError> {
+        self.row.as_ref().map_or(Ok(0), |row| limits::check_row(key, row))?;
+        Ok(self)
+    }
+
     fn none(reply: ModifyReply) -> Change {
         Change { row: None, reply, crowd: None }
     }
@@ -413,9 +437,9 @@ pub fn apply_all(
         let delta = |modify: &Modify<'_>| if let Modify::Add { delta } = modify { *delta } else { 0 };
         return counter::add_all(changes.iter().map(delta), record, now, actor);
     }
-    let mut draft = elements::draft(record, now, actor);
+    let (mut draft, mut reply_bytes) = (elements::draft(record, now, actor), 0);
     let replies = changes.iter().map(|modify| match modify {
-        Modify::Run { commands } => Ok(elements::run(commands, &mut draft)),
+        Modify::Run { commands } => Ok(elements::run(commands, &mut draft, &mut reply_bytes)),
         _ => Err(ModifyError::WrongType),
     });
     let replies = replies.collect();

@@ -228,6 +228,8 @@ impl ModifyError {
             ModifyError::BadContext => 7,
             ModifyError::ContextAhead => 8,
             ModifyError::WrongType => 9,
+            ModifyError::KeyTooLong => 10,
+            ModifyError::KeyRepeatedTooOften => 11,
         }
     }
 
@@ -243,6 +245,8 @@ impl ModifyError {
             7 => ModifyError::BadContext,
             8 => ModifyError::ContextAhead,
             9 => ModifyError::WrongType,
+            10 => ModifyError::KeyTooLong,
+            11 => ModifyError::KeyRepeatedTooOften,
             _ => return Err(MalformedModify),
         })
     }

@@ -24,7 +24,7 @@ impl ReplicaStore for Store {
 
     fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
         let mut batch = self.batch();
-        rows.iter().for_each(|row| batch.push(row));
+        self.push_in_parts(&mut batch, rows.iter().copied())?;
         self.commit(&mut batch)
     }
 }

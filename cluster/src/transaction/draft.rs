@@ -9,13 +9,16 @@ use hashbrown::HashTable;
 
 use super::Part;
 use crate::key::KeyBuf;
-use crate::modify::{self, Modify, ModifyError, ModifyReply};
+use crate::modify::{self, Modify, ModifyError, ModifyReply, limits};
 use crate::topology::Databases;
 
 /// The keys that a transaction has looked at, as it sees them.
 #[derive(Debug, Default)]
 pub struct Draft {
     keys: HashTable<Drafted>,
+    written_bytes: usize,
+    /// The [`gyre_storage::repeated_name_bytes`] of all writes: they are committed as one.
+    repeated_name_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -84,8 +87,12 @@ impl Draft {
             Modify::Add { .. } => around.pusher.wrapping_add(1),
             _ => around.actor,
         };
-        let change = modify::apply(modify, &drafted.present, around.now, actor)?;
+        let change = modify::apply(modify, &drafted.present.clone().detached(), around.now, actor)?;
         if let Some(row) = change.row {
+            let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
+            limits::check_repeated(repeated_name_bytes)?;
+            self.repeated_name_bytes = repeated_name_bytes;
+            self.written_bytes -= drafted.rows.bytes();
             let version = (around.stamp)(drafted.present.newest_version());
             let row = row.row(key, version);
             if row.cell == Cell::Register {
@@ -96,8 +103,14 @@ impl Draft {
                 drafted.present.add(&row);
                 drafted.rows.add(&row);
             }
+            self.written_bytes += drafted.rows.bytes();
         }
         Ok(change.reply)
+    }
+
+    /// The size of the write set, in bytes.
+    pub fn written_bytes(&self) -> usize {
+        self.written_bytes
     }
 
     /// All keys of `databases` were deleted.
