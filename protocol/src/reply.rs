@@ -87,6 +87,31 @@ impl Reply {
         Self::Map(pairs.into_iter().map(|(key, value)| (Self::text(key), value)).collect())
     }
 
+    /// The memory that the reply takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+            + match self {
+                Self::Simple(text) | Self::Error(text) => text.len(),
+                Self::BigNumber(digits) => digits.len(),
+                Self::Bulk(bytes)
+                | Self::Raw(bytes)
+                | Self::Decimal(bytes)
+                | Self::Verbatim { text: bytes, .. } => bytes.len(),
+                Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Several(items) => {
+                    items.iter().map(Self::memory_bytes).sum()
+                }
+                Self::Map(pairs) | Self::Pairs(pairs) | Self::ByKey(pairs) => {
+                    pairs.iter().map(|(key, value)| key.memory_bytes() + value.memory_bytes()).sum()
+                }
+                Self::Ok
+                | Self::Integer(_)
+                | Self::Null
+                | Self::NullArray
+                | Self::Double(_)
+                | Self::Boolean(_) => 0,
+            }
+    }
+
     /// Writes this reply at the end of the output.
     pub fn write(&self, writer: &mut Writer<'_>) {
         match self {

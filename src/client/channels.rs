@@ -85,6 +85,12 @@ impl Passing {
         self.bytes.load(Ordering::Relaxed) > PASSING_BYTES_HIGH
     }
 
+    /// Whether [`Passing::put`] may accept a message of `bytes` now.
+    fn has_room(&self, bytes: usize) -> bool {
+        let queued = self.bytes.load(Ordering::Relaxed);
+        queued == 0 || queued + bytes <= PASSING_BYTES_MAX
+    }
+
     fn drop_one(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
@@ -264,6 +270,11 @@ fn deliver(
     message: &[u8],
 ) {
     for Listeners { pattern, readers } in all {
+        // Each pattern needs its own copy. One that would be dropped is not made.
+        if !shared.passing.has_room(channel.len() + message.len()) {
+            shared.passing.drop_one();
+            continue;
+        }
         let message = encode(kind, pattern.as_deref(), channel, message);
         for readers in readers.chunk_by(|one, next| parts_of(*one).0 == parts_of(*next).0) {
             let Some(index) = readers.first().map(|first| parts_of(*first).0) else { continue };

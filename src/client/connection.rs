@@ -6,6 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use gyre_cluster::time::MonoMicros;
 use gyre_protocol::Limits;
@@ -20,14 +21,10 @@ use crate::config::Config;
 use crate::net::{Reader, Sender, Sent, Writer};
 use crate::worker::Worker;
 
-/// What a read asks for at least.
-const READ_BYTES_MIN: usize = 4 << 10;
-/// What a connection's read buffer starts with.
-const READ_BYTES_START: usize = 16 << 10;
-/// An empty read buffer larger than this is given back.
-const READ_BYTES_KEPT: usize = 256 << 10;
-/// Once this part of a long request has arrived there is room made for all of it: to move it later would hold it twice.
-const ARRIVED_PART: usize = 8;
+/// How long a connection waits for room in the node's memory budget before its request is rejected.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How often it looks for room meanwhile.
+const MEMORY_POLL: Duration = Duration::from_millis(10);
 
 /// A client connection of this worker.
 pub struct Connection {
@@ -92,6 +89,7 @@ impl Connection {
         let has_more = session.pipeline.feed();
         let before = session.pipeline.out.len();
         let sent = self.sender.send(&mut session.pipeline.out);
+        session.pipeline.release();
         if session.has_got_room() {
             session.connections.resume_later(self.index);
             worker.turn_due();
@@ -180,6 +178,15 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Rea
             connection.resume.notified().await;
             continue;
         }
+        if !wait_for_room(&worker, &connection).await {
+            // A stalled client may be blocked in sending, and would never read the error.
+            if connection.session.borrow().is_stalled() {
+                connection.close();
+            }
+            connection.session.borrow_mut().reject_input();
+            connections.pump(&worker, &connection);
+            continue;
+        }
         match read_some(&connection, &mut read).await {
             _ if connection.is_closed() => {}
             Ok(0) => {
@@ -196,8 +203,20 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Rea
     connections.remove(&worker, &connection);
 }
 
+/// Makes room for the next read, applying backpressure while the budget is exhausted. Returns `false` if it stays so.
+async fn wait_for_room(worker: &Worker, connection: &Connection) -> bool {
+    let mut since = None;
+    while connection.session.borrow_mut().make_room().is_err() {
+        let now = worker.now().mono;
+        if connection.is_closed() || now.since(*since.get_or_insert(now)) > MEMORY_WAIT_MAX {
+            return false;
+        }
+        tokio::time::sleep(MEMORY_POLL).await;
+    }
+    true
+}
+
 async fn read_some(connection: &Connection, read: &mut Reader) -> io::Result<usize> {
-    connection.session.borrow_mut().make_room();
     poll_fn(|cx| {
         let mut session = connection.session.borrow_mut();
         poll_read_buf(Pin::new(&mut *read), cx, &mut session.buffer)
@@ -216,23 +235,6 @@ impl Session {
             }
         } else {
             Limits::UNAUTHENTICATED
-        }
-    }
-
-    /// Makes room in the read buffer for what the request at hand still needs, and gives an oversized one back.
-    fn make_room(&mut self) {
-        // An announced length alone must not take memory: before much has arrived there is room for as much again.
-        let (wanted, arrived) = (self.bytes_wanted(), self.buffer.len());
-        let room = if wanted / ARRIVED_PART <= arrived { wanted } else { arrived };
-        let room = room.max(READ_BYTES_MIN);
-        let buffer = &mut self.buffer;
-        if buffer.is_empty() && buffer.capacity() > READ_BYTES_KEPT {
-            *buffer = bytes::BytesMut::new();
-        }
-        if buffer.capacity() == 0 {
-            buffer.reserve(READ_BYTES_START.max(room));
-        } else if buffer.capacity() - buffer.len() < room {
-            buffer.reserve(room);
         }
     }
 }

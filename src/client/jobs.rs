@@ -226,6 +226,11 @@ impl Job {
                 (Ok(()), Err(refusal)) => refusal,
                 (Err((denied, _)), _) => no_longer_allowed(denied),
             });
+            if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last())
+                && let Err(error) = transaction.footprint.add_value(cx, reply.memory_bytes())
+            {
+                return error.into();
+            }
         }
         if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }
     }
@@ -347,6 +352,9 @@ fn raw(bytes: Vec<u8>) -> Reply {
 
 /// Runs one command of a transaction.
 pub async fn call(cx: &Context, command: &'static Command, arguments: &Arguments) -> Reply {
+    if let Some(error) = cx.transaction().and_then(|transaction| transaction.aborted_by()) {
+        return error.into();
+    }
     let args = arguments.args();
     let running = async {
         match command.run {

@@ -30,6 +30,7 @@ pub mod render;
 
 mod acknowledgements;
 mod errands;
+mod footprint;
 pub mod health;
 pub mod metrics;
 mod notifications;

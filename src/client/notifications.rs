@@ -158,7 +158,7 @@ pub async fn observe(cx: &Context, written: Vec<Written>, command: impl Future<O
             if chosen.has(class) {
                 for (channel, message) in posts(chosen, (one.db, &one.key), event) {
                     match cx.transaction() {
-                        Some(transaction) => transaction.post(Kind::Channel, &channel, &message),
+                        Some(transaction) => transaction.post(cx, Kind::Channel, &channel, &message),
                         None => post(cx.worker(), cx.shared(), &channel, &message).await,
                     }
                 }

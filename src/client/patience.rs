@@ -54,9 +54,17 @@ impl Session {
             Some("not logged in in time")
         } else if self.is_full(config.client_query_buffer_limit) && silent > STUCK_TIME_MAX {
             Some("takes no replies, and has sent as much as client-query-buffer-limit allows")
+        } else if silent > STUCK_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
+            Some("makes no progress while it holds memory that other requests need")
         } else {
             None
         }
+    }
+
+    /// Whether more than half of the node's memory budget for requests is in use.
+    fn is_memory_scarce(&self) -> bool {
+        let budget = &self.connections.shared.request_memory;
+        budget.used_bytes() > budget.bytes_max() / 2
     }
 }
 

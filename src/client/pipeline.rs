@@ -8,9 +8,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use gyre_cluster::outcome::Outcome;
-use gyre_protocol::{Args, Resp};
+use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
 
+use crate::client::footprint::resize;
 use crate::client::render::{Render, long_string, render};
 use crate::client::table::Command;
 
@@ -28,6 +29,12 @@ const EXPECTED_BYTES_DISK: usize = 256 << 10;
 /// What the first replies of a connection are expected to be.
 const EXPECTED_BYTES_START: usize = 1 << 20;
 
+/// Replies at least this long draw on the node's memory budget, for what the connection holds beyond [`REPLY_BYTES_MAX`].
+const COUNTED_BYTES_MIN: usize = 64 << 10;
+/// Replaces the reply of a read that does not fit in the budget.
+const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
+                               less at once, retry later, or raise 'memory'";
+
 /// Messages of so many bytes are shared by all who get them; shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// So much of a long string is put before the socket at a time.
@@ -37,6 +44,8 @@ const FED_BYTES: usize = 512 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
+    /// Reads it from the disk, so the size of the reply is unknown. Runs alone on its key: each read would hold a copy.
+    DiskRead,
     /// Writes it without reading: ordered by its version, not by its arrival.
     Blind,
     /// Adds to it, serialised first come, first served by the key's first live replica.
@@ -108,11 +117,13 @@ pub struct Pipeline {
     started_bytes: usize,
     /// What a reply of unknown size is expected to be.
     expected_bytes: usize,
+    /// The part of the node's memory budget that its replies hold.
+    memory: Reservation,
 }
 
 impl Pipeline {
-    /// A pipeline whose commands are numbered from `first` on.
-    pub fn starting_at(first: u32) -> Pipeline {
+    /// A pipeline whose commands are numbered from `first` on, and whose large replies draw on `memory`.
+    pub fn starting_at(first: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
             long: VecDeque::new(),
@@ -121,6 +132,7 @@ impl Pipeline {
             waiting: 0,
             started_bytes: 0,
             expected_bytes: EXPECTED_BYTES_START,
+            memory,
         }
     }
 
@@ -138,6 +150,26 @@ impl Pipeline {
     pub fn unsent(&self) -> usize {
         let long: usize = self.long.iter().map(|(string, then)| string.len() + then.len()).sum();
         self.out.len() + long
+    }
+
+    /// Reserves memory for the buffered replies and `bytes` more. Returns whether the budget has room for that.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let early: usize = self.started.iter().map(|started| started.reply.len()).sum();
+        let held = self.unsent() + early + bytes;
+        resize(&mut self.memory, held.saturating_sub(REPLY_BYTES_MAX)).is_ok()
+    }
+
+    /// Returns the memory of sent replies to the budget. A long string is freed only once all of it is sent.
+    pub fn release(&mut self) {
+        if self.holds_memory() && self.long.is_empty() {
+            let held = (self.out.capacity() + self.started_bytes).saturating_sub(REPLY_BYTES_MAX);
+            self.memory.shrink(self.memory.bytes().saturating_sub(held));
+        }
+    }
+
+    /// Whether its replies draw on the node's memory budget.
+    pub fn holds_memory(&self) -> bool {
+        self.memory.bytes() > 0
     }
 
     /// Moves what is next of long strings to `out`. Answers whether there is more.
@@ -176,7 +208,7 @@ impl Pipeline {
     /// Whether the command that began last reads one key, and is under way.
     pub fn is_reading(&self) -> bool {
         let last = self.started.back().and_then(|started| started.pending.as_ref());
-        last.is_some_and(|last| last.access == Access::Read)
+        last.is_some_and(|last| matches!(last.access, Access::Read | Access::DiskRead))
     }
 
     /// Takes a command in; its outcome is handed to [`Pipeline::complete`] under the returned sequence number.
@@ -192,6 +224,9 @@ impl Pipeline {
     /// The reply of the command that began last may be long.
     pub fn expect_long(&mut self) {
         self.expect(self.expected_bytes.max(EXPECTED_BYTES_DISK));
+        if let Some(pending) = self.started.back_mut().and_then(|started| started.pending.as_mut()) {
+            pending.access = Access::DiskRead;
+        }
     }
 
     /// The reply of the command that began last will have about so many bytes.
@@ -215,8 +250,12 @@ impl Pipeline {
             && let Some(string) = long_string(outcome, now_wall_ms)
         {
             let length = string.len();
-            self.tail().extend_from_slice(format!("${length}\r\n").as_bytes());
-            self.long.push_back((string, b"\r\n".to_vec()));
+            if self.reserve(length) {
+                self.tail().extend_from_slice(format!("${length}\r\n").as_bytes());
+                self.long.push_back((string, b"\r\n".to_vec()));
+            } else {
+                Writer::new(self.tail(), Resp::Two).error(REPLY_TOO_LARGE);
+            }
             let done = self.complete_with(sequence, |_, _, _| ());
             self.expected_bytes = self.expected_bytes.max(length);
             return done;
@@ -235,23 +274,26 @@ impl Pipeline {
         let Pending { resp, render, command, started_us, silent, .. } = started.pending.take()?;
         self.waiting -= 1;
         self.started_bytes -= started.bytes;
-        let reply_bytes;
+        // The first reply goes straight behind those that are ready to be sent.
+        let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
+        let before = out.len();
+        if !silent {
+            write(&mut out, resp, render);
+        }
+        let reply_bytes = out.len() - before;
+        // The reply of a write is kept in any case: it may hold the only copy of what the command removed.
+        if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) && command.flags.has("readonly") {
+            out.truncate(before);
+            out.shrink_to_fit();
+            Writer::new(&mut out, resp).error(REPLY_TOO_LARGE);
+        }
         if index == 0 {
-            let tail = self.tail();
-            let before = tail.len();
-            if !silent {
-                write(tail, resp, render);
-            }
-            reply_bytes = tail.len() - before;
+            *self.tail() = out;
             self.pop_head();
             self.advance();
-        } else {
-            if !silent {
-                write(&mut started.reply, resp, render);
-            }
-            reply_bytes = started.reply.len();
-            self.started_bytes += reply_bytes;
-            started.bytes = reply_bytes;
+        } else if let Some(started) = self.started.get_mut(index) {
+            self.started_bytes += out.len();
+            (started.bytes, started.reply) = (out.len(), out);
         }
         if !render.is_short() {
             self.expected_bytes = reply_bytes.max(self.expected_bytes / 2).max(EXPECTED_BYTES_MIN);
@@ -324,7 +366,11 @@ impl Pipeline {
         while let Some(Started { pending: None, bytes, reply }) = self.started.front_mut() {
             self.started_bytes -= *bytes;
             let reply = std::mem::take(reply);
-            self.tail().extend_from_slice(&reply);
+            if reply.len() < FED_BYTES {
+                self.tail().extend_from_slice(&reply);
+            } else {
+                self.long.push_back((reply.into(), Vec::new()));
+            }
             self.pop_head();
         }
     }
@@ -332,10 +378,31 @@ impl Pipeline {
 
 #[cfg(test)]
 mod tests {
+    use gyre_protocol::MemoryBudget;
     use gyre_storage::{Hlc, Record, Version};
 
     use super::*;
     use crate::client::table::lookup;
+
+    fn pipeline() -> Pipeline {
+        Pipeline::starting_at(0, MemoryBudget::new(usize::MAX).reservation())
+    }
+
+    #[test]
+    fn a_read_whose_reply_exceeds_the_budget_fails_and_a_write_keeps_its_reply() {
+        let budget = MemoryBudget::new(REPLY_BYTES_MAX);
+        let mut pipeline = Pipeline::starting_at(0, budget.reservation());
+        let large = "x".repeat(REPLY_BYTES_MAX * 3 / 2);
+        let [first, second] = [1, 2].map(|key| pipeline.begin(pending(key, Access::Read)));
+        let write =
+            pipeline.begin(Pending { command: lookup(b"lpop").unwrap(), ..pending(3, Access::Modify) });
+        [first, second, write].into_iter().for_each(|sequence| answer(&mut pipeline, sequence, &large));
+        assert!(pipeline.out == format!("{large}-{REPLY_TOO_LARGE}\r\n{large}").as_bytes());
+        assert!(budget.used_bytes() > 0);
+        pipeline.out = Vec::new();
+        pipeline.release();
+        assert_eq!(budget.used_bytes(), 0);
+    }
 
     fn pending(key_hash: u64, access: Access) -> Pending {
         Pending {
@@ -355,7 +422,7 @@ mod tests {
 
     #[test]
     fn replies_leave_in_request_order() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let first = pipeline.begin(pending(1, Access::Read));
         let second = pipeline.begin(pending(2, Access::Read));
         pipeline.immediate(|out| out.push(b'c'));
@@ -371,7 +438,7 @@ mod tests {
     #[test]
     fn messages_keep_their_order_around_a_reply_and_long_ones_are_shared() {
         let (short, long) = (Bytes::from_static(b">m"), Bytes::from(vec![b'>'; SHARED_BYTES_MIN + 1]));
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         pipeline.post(&short, Resp::Two, false);
         let subscribe = pipeline.begin(pending(0, Access::Barrier));
         pipeline.post(&short, Resp::Three, true);
@@ -387,7 +454,7 @@ mod tests {
 
     #[test]
     fn a_read_waits_for_a_write_of_its_key_only() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let write = pipeline.begin(pending(1, Access::Blind));
         assert!(pipeline.may_begin(2, Access::Read));
         assert!(pipeline.may_begin(1, Access::Blind));
@@ -400,7 +467,7 @@ mod tests {
 
     #[test]
     fn additions_queue_up_and_other_modifications_wait() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let add = pipeline.begin(pending(1, Access::Add));
         assert!(pipeline.may_begin(1, Access::Add));
         assert!(!pipeline.may_begin(1, Access::Modify));
@@ -411,7 +478,7 @@ mod tests {
 
     #[test]
     fn a_barrier_runs_alone() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let barrier = pipeline.begin(pending(0, Access::Barrier));
         assert!(!pipeline.may_begin(1, Access::Read));
         answer(&mut pipeline, barrier, "");
@@ -420,7 +487,7 @@ mod tests {
 
     #[test]
     fn the_number_under_way_is_bounded() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         for key in 0..IN_FLIGHT_MAX as u64 {
             assert!(pipeline.may_begin(key, Access::Read));
             pipeline.begin(pending(key, Access::Read));
@@ -430,7 +497,7 @@ mod tests {
 
     #[test]
     fn no_command_begins_while_replies_wait_for_the_client() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         pipeline.immediate(|out| out.resize(REPLY_BYTES_MAX, b'x'));
         assert!(!pipeline.has_room());
         pipeline.out.clear();
@@ -439,7 +506,7 @@ mod tests {
 
     #[test]
     fn no_command_begins_while_replies_wait_for_an_earlier_one() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let first = pipeline.begin(pending(1, Access::Read));
         while pipeline.has_room() {
             pipeline.immediate(|out| out.push(b'x'));
@@ -452,7 +519,7 @@ mod tests {
 
     #[test]
     fn replies_are_expected_to_be_as_long_as_the_last_ones() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let mut read = || {
             let sequence = pipeline.begin(Pending { render: Render::Value, ..pending(1, Access::Read) });
             (sequence, pipeline.has_room())
@@ -475,7 +542,7 @@ mod tests {
 
     #[test]
     fn an_unknown_or_answered_command_is_not_answered_again() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         pipeline.begin(pending(1, Access::Read));
         let second = pipeline.begin(pending(2, Access::Read));
         answer(&mut pipeline, second, "b");
@@ -485,7 +552,7 @@ mod tests {
 
     #[test]
     fn a_long_string_is_sent_bit_by_bit_and_in_its_place() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let reads: Vec<u32> = (0..3).map(|key| pipeline.begin(pending(key, Access::Read))).collect();
         let value = vec![b'v'; gyre_storage::PART_BYTES + 1];
         let record = Record::of_register(Version { hlc: Hlc(1), node: 1 }, None, Some(&value));
@@ -505,7 +572,7 @@ mod tests {
 
     #[test]
     fn a_silent_command_leaves_no_bytes() {
-        let mut pipeline = Pipeline::starting_at(0);
+        let mut pipeline = pipeline();
         let first = pipeline.begin(Pending { silent: true, ..pending(1, Access::Read) });
         answer(&mut pipeline, first, "a");
         assert_eq!(pipeline.out, b"");

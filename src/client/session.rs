@@ -4,6 +4,7 @@
 //! each on the coordinator, and is told their outcomes later, by sequence number.
 
 mod ends;
+mod input;
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -13,7 +14,9 @@ use std::sync::atomic::Ordering;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::Tag;
-use gyre_protocol::{Args, Limits, Parsed, Parser, ProtocolError, Reply, Resp, Writer, is_http_word};
+use gyre_protocol::{
+    Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_word,
+};
 use gyre_storage::{KeyRef, TOUCHED_MAX};
 
 use crate::client::acknowledgements::Acknowledgements;
@@ -59,6 +62,8 @@ pub struct Session {
     pub pipeline: Pipeline,
     parser: Parser,
     wanted: usize,
+    /// The part of the node's memory budget that its buffered and queued requests hold.
+    input_memory: Reservation,
     /// The request at the front of the buffer, of so many bytes, is whole and waits for commands under way.
     parsed: Option<usize>,
     /// A long request that waits to begin, taken out of the buffer: whoever keeps a part of it shares it.
@@ -116,13 +121,15 @@ impl Session {
         entry: Arc<ClientEntry>,
         connections: Rc<Connections>,
     ) -> Session {
+        let budget = &connections.shared.request_memory;
         Session {
+            pipeline: Pipeline::starting_at(first_sequence, budget.reservation()),
+            input_memory: budget.reservation(),
             index,
             settings,
             entry,
             connections,
             buffer: BytesMut::new(),
-            pipeline: Pipeline::starting_at(first_sequence),
             parser: Parser::new(),
             wanted: 0,
             parsed: None,
@@ -181,11 +188,6 @@ impl Session {
         (self.ended || self.input_ended && self.stall.is_none()) && self.pipeline.waiting() == 0
     }
 
-    /// How many bytes the request at hand still needs at least.
-    pub fn bytes_wanted(&self) -> usize {
-        self.wanted
-    }
-
     /// Takes requests from the read buffer until it holds no whole one, or the next must wait.
     pub fn pump(&mut self, turn: &mut Turn<'_>) {
         let has_room = turn.shell.outboxes.have_room(turn.now.mono, false);
@@ -234,6 +236,7 @@ impl Session {
         }
         self.parser = parser;
         self.buffer = buffer;
+        self.release_input(turn.now.mono);
         self.send_batch(turn);
     }
 

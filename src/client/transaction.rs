@@ -17,8 +17,8 @@ use gyre_cluster::modify::Modify;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::transaction::{Around, Draft};
 use gyre_protocol::Reply;
-use gyre_storage::{Extent, KeyRef, TOUCHED_MAX, UnixMillis, Version};
-use hashbrown::HashMap;
+use gyre_storage::{Extent, KeyRef, Record, TOUCHED_MAX, UnixMillis, Version};
+use hashbrown::{HashMap, HashSet};
 use tokio::sync::oneshot;
 
 use crate::client::acl::users::has_users;
@@ -26,6 +26,7 @@ use crate::client::channels;
 use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, Context};
 use crate::client::errands;
+use crate::client::footprint::Footprint;
 use crate::client::jobs::{Changed, Job};
 
 /// For so long a transaction is tried, at least, while others change its keys.
@@ -40,6 +41,9 @@ const MEMBERS_MAX: usize = 256;
 const KEEPS_CHANGING: CommandError =
     CommandError::text("UNAVAILABLE the keys are being changed faster than this can be done, try again");
 
+/// How reads and writes of an aborted transaction fail. The client receives the reason for the abort instead.
+const ABORTED: Failure = Failure::Overloaded;
+
 /// A transaction that runs.
 pub struct Transaction {
     /// The time, which stands still.
@@ -53,6 +57,10 @@ pub struct Transaction {
     is_killed: Cell<bool>,
     /// A key could not be read.
     failure: Cell<Option<Failure>>,
+    /// The limit that it has exceeded. It then fails as a whole.
+    aborted_by: RefCell<Option<CommandError>>,
+    /// The memory of its read set, write set, replies and messages.
+    pub footprint: Footprint,
     posts: RefCell<Vec<Post>>,
     /// That of the job that is running.
     changed: RefCell<Option<Changed>>,
@@ -74,6 +82,8 @@ impl Transaction {
             is_doubtful: Cell::new(false),
             is_killed: Cell::new(false),
             failure: Cell::new(None),
+            aborted_by: RefCell::default(),
+            footprint: Footprint::default(),
             posts: RefCell::default(),
             changed: RefCell::default(),
         }
@@ -86,7 +96,7 @@ impl Transaction {
         {
             return Outcome::Failed(failure);
         }
-        Outcome::Record(self.draft.borrow().get(key).cloned().unwrap_or_default())
+        Outcome::Record(self.draft.borrow().get(key).cloned().unwrap_or_default().detached())
     }
 
     /// Reads `keys`, which it is going to need. One after the other they would each wait: for memory, the disk, or another node.
@@ -101,6 +111,8 @@ impl Transaction {
             far.extend(some.iter().copied().filter(|key| !self.has_at_hand(cx, *key)));
         }
         if !far.is_empty() {
+            let mut distinct = HashSet::new();
+            far.retain(|key| distinct.insert(*key));
             gather(far, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
         }
         Ok(())
@@ -108,23 +120,39 @@ impl Transaction {
 
     /// Whether the draft has `key` now, without anybody having waited.
     fn has_at_hand(&self, cx: &Context, key: KeyRef<'_>) -> bool {
-        let (node, draft) = (cx.node(), &mut *self.draft.borrow_mut());
-        if draft.get(key).is_some() {
+        if self.is_aborted() {
+            return false;
+        }
+        if self.draft.borrow().get(key).is_some() {
             return true;
         }
+        let node = cx.node();
         let is_enough = !self.is_fresh && node.rings.load().present.replicas(key.slot()).contains(&node.id);
         let record = is_enough.then(|| node.store.try_read(key.to(Extent::Whole)).ok().flatten()).flatten();
-        record.map(|record| draft.read(key, record)).is_some()
+        record.is_some_and(|record| self.keep(cx, key, record).is_ok())
+    }
+
+    /// Adds `record` to the read set, or aborts if it does not fit.
+    fn keep(&self, cx: &Context, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
+        if let Err(error) = self.footprint.add_read(cx, key, &record) {
+            self.abort(&error);
+            return Err(ABORTED);
+        }
+        self.draft.borrow_mut().read(key, record);
+        Ok(())
     }
 
     /// Reads `key` into the draft.
     async fn fetch(&self, cx: &Context, key: KeyRef<'_>) -> Result<(), Failure> {
+        if self.is_aborted() {
+            return Err(ABORTED);
+        }
         let level = if self.is_fresh { cx.levels().read } else { Consistency::One };
         let (key, level) = (key.to(Extent::Whole), Level { consistency: level, ..cx.levels().reading() });
         let read =
             cx.worker().ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level));
         match read.await {
-            Outcome::Record(record) => self.draft.borrow_mut().read(key, record),
+            Outcome::Record(record) => self.keep(cx, key, record)?,
             Outcome::Failed(failure) => self.failure.set(Some(failure)),
             other => unreachable!("a read has ended in {other:?}"),
         }
@@ -142,8 +170,33 @@ impl Transaction {
         let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
         let (actor, pusher) = (node.actor, cx.worker().look(|core| core.pusher(key)));
         let around = Around { now: self.now, actor, pusher, stamp: &stamp };
-        let changed = self.draft.borrow_mut().modify(key, modify, &around);
+        let draft = &mut *self.draft.borrow_mut();
+        let before = draft.written_bytes();
+        let changed = draft.modify(key, modify, &around);
+        self.footprint.remove_values(before.saturating_sub(draft.written_bytes()));
+        if self.footprint.add_value(cx, draft.written_bytes().saturating_sub(before)).is_err() {
+            return Outcome::Failed(ABORTED);
+        }
+        if let Err(error) = changed
+            && error.is_over_limit()
+        {
+            self.abort(&error.into());
+        }
         changed.map_or_else(Outcome::Refused, Outcome::Modified)
+    }
+
+    /// Fails the transaction as a whole with `error`, unless an earlier error has done so.
+    pub fn abort(&self, error: &CommandError) {
+        self.aborted_by.borrow_mut().get_or_insert_with(|| error.clone());
+    }
+
+    /// The error that it was [aborted](Transaction::abort) with.
+    pub fn aborted_by(&self) -> Option<CommandError> {
+        self.aborted_by.borrow().clone()
+    }
+
+    fn is_aborted(&self) -> bool {
+        self.aborted_by.borrow().is_some()
     }
 
     /// The job that is running has changed `key`.
@@ -163,9 +216,11 @@ impl Transaction {
         self.is_killed.set(true);
     }
 
-    /// Publishes `message` once it is done.
-    pub fn post(&self, kind: Kind, channel: &[u8], message: &[u8]) {
-        self.posts.borrow_mut().push(Post { kind, channel: channel.to_vec(), message: message.to_vec() });
+    /// Publishes `message` after the commit, or aborts if it does not fit in memory. `cx` belongs to this transaction.
+    pub fn post(&self, cx: &Context, kind: Kind, channel: &[u8], message: &[u8]) {
+        if self.footprint.add_value(cx, size_of::<Post>() + channel.len() + message.len()).is_ok() {
+            self.posts.borrow_mut().push(Post { kind, channel: channel.to_vec(), message: message.to_vec() });
+        }
     }
 }
 
@@ -301,7 +356,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         let mut replies = Vec::new();
         while let Some(member) = members.get(replies.len()) {
             replies.push(member.run(&transaction).await);
-            if transaction.is_killed.get() {
+            if transaction.is_killed.get() || transaction.is_aborted() {
                 break;
             }
             if replies.len() == members.len() {
@@ -314,9 +369,12 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
             }
             continue;
         }
-        if let Some(failure) = transaction.failure.get() {
+        if let Some(error) = transaction.aborted_by().or(transaction.failure.get().map(CommandError::Cluster))
+        {
+            // The members need this memory to run alone.
+            drop((transaction, replies));
             give_back(&cx, held).await;
-            return apart(members, CommandError::Cluster(failure).into()).await;
+            return apart(members, error.into()).await;
         }
         if transaction.is_doubtful.get() {
             is_fresh = true;
@@ -338,6 +396,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
             Outcome::Stale { held: by, is_behind } => {
                 (held, is_fresh) = (Some(by), is_behind);
                 if tried == TRIES_ALONE && members.iter().all(|member| !member.job.is_contended) {
+                    drop((transaction, replies));
                     give_back(&cx, held).await;
                     return join_all(members.iter().map(|member| member.meet(&written))).await;
                 }
@@ -345,7 +404,10 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
             Outcome::Failed(failure @ (Failure::Timeout { .. } | Failure::Overloaded)) => {
                 return vec![CommandError::Cluster(failure).into(); members.len()];
             }
-            Outcome::Failed(failure) => return apart(members, CommandError::Cluster(failure).into()).await,
+            Outcome::Failed(failure) => {
+                drop((transaction, replies));
+                return apart(members, CommandError::Cluster(failure).into()).await;
+            }
             _ => break,
         }
         if tried >= TRIES_MIN && cx.worker().now().mono.since(begun) > TRIED_FOR {
@@ -363,10 +425,14 @@ async fn apart(members: &[Member], failure: Reply) -> Vec<Reply> {
     }
     let mut replies = Vec::new();
     for member in members {
-        let alone = Member::new(&member.cx, &member.job);
-        replies.extend(Box::pin(together(&mut vec![alone], |_| ())).await);
+        let mut alone = vec![Member::new(&member.cx, &member.job)];
+        let reply = Box::pin(together(&mut alone, |_| ())).await;
+        // The reply is held until all members have run. It is final, so exhausting the budget only fails later members.
+        let footprint = Footprint::default();
+        let _ = footprint.add_value(&member.cx, reply.iter().map(Reply::memory_bytes).sum());
+        replies.push((reply, footprint));
     }
-    replies
+    replies.into_iter().flat_map(|(reply, _)| reply).collect()
 }
 
 async fn commit(cx: &Context, draft: Draft, is_fresh: bool, held: Option<RequestId>) -> Outcome {

@@ -57,7 +57,8 @@ impl Config {
 
     /// The memory that scripts, transactions, large replies and HTTP uploads in progress may hold together, in bytes.
     pub fn request_bytes_max(&self) -> usize {
-        (self.memory / REQUESTS_PART).max(REQUESTS_BYTES_MIN)
+        let longest_value = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
+        (self.memory / REQUESTS_PART).max(REQUESTS_BYTES_MIN).max(longest_value)
     }
 
     /// What caches and memtables may take together, in bytes: `memory`, unless one of its parts was given. With the row cache

@@ -9,6 +9,7 @@
     reason = "what does not hold fails the test"
 )]
 
+mod amplification;
 mod backup;
 mod collections;
 mod concurrency;

@@ -133,29 +133,40 @@ impl Operation {
     }
 }
 
-/// The sources combined; as long as the longest, shorter ones padded with zeros.
-pub fn combine(operation: Operation, sources: &[Vec<u8>]) -> Vec<u8> {
-    let length = sources.iter().map(Vec::len).max().unwrap_or(0);
-    let mut out = sources.first().cloned().unwrap_or_default();
-    out.resize(length, 0);
-    if operation == Operation::Not {
-        out.iter_mut().for_each(|byte| *byte = !*byte);
-        return out;
+/// The result of a BITOP, built from one source at a time. Shorter sources are padded with zeros.
+pub struct Combination {
+    operation: Operation,
+    bytes: Vec<u8>,
+    /// All bytes from here on are zero because of an AND, so later sources skip them.
+    end: usize,
+}
+
+impl Combination {
+    /// The identity of `operation`. `length` is that of the longest source.
+    pub fn new(operation: Operation, length: usize) -> Combination {
+        let identity = if matches!(operation, Operation::And | Operation::Not) { 0xff } else { 0 };
+        Combination { operation, bytes: vec![identity; length], end: length }
     }
-    for source in sources.iter().skip(1) {
-        let (common, beyond) = out.split_at_mut(source.len().min(length));
-        for (byte, other) in common.iter_mut().zip(source) {
-            match operation {
-                Operation::And => *byte &= other,
-                Operation::Or => *byte |= other,
-                Operation::Xor | Operation::Not => *byte ^= other,
+
+    /// Combines the result with `source`, which was named `times` times.
+    pub fn add(&mut self, source: &[u8], times: usize) {
+        let pairs = self.bytes.iter_mut().zip(source);
+        match self.operation {
+            Operation::And => {
+                pairs.for_each(|(byte, other)| *byte &= other);
+                self.bytes.get_mut(source.len()..self.end).unwrap_or_default().fill(0);
+                self.end = self.end.min(source.len());
             }
-        }
-        if operation == Operation::And {
-            beyond.fill(0);
+            Operation::Or => pairs.for_each(|(byte, other)| *byte |= other),
+            Operation::Xor if times.is_multiple_of(2) => {}
+            Operation::Xor | Operation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
         }
     }
-    out
+
+    /// The result.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
 }
 
 #[cfg(test)]
@@ -199,6 +210,12 @@ mod tests {
         assert_eq!(position(bytes, BitRange::of(bytes.len(), 7, 15, Unit::Bit).unwrap(), true), Some(8));
         assert_eq!(position(b"\0\0", BitRange::all(b"\0\0".len()), true), None);
         assert_eq!(position(b"\xff", BitRange::all(b"\xff".len()), false), None);
+    }
+
+    fn combine(operation: Operation, sources: &[Vec<u8>]) -> Vec<u8> {
+        let mut result = Combination::new(operation, sources.iter().map(Vec::len).max().unwrap_or(0));
+        sources.iter().for_each(|source| result.add(source, 1));
+        result.into_bytes()
     }
 
     #[test]

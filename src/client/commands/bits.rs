@@ -2,18 +2,22 @@
 
 use gyre_cluster::modify::{ExpiryChange, Modify, SetCondition};
 use gyre_protocol::Reply;
-use gyre_storage::Form;
+use gyre_storage::{Form, Record};
 
-use crate::client::commands::bitmap::{self, BitRange, Operation, Unit, is_backward};
-use crate::client::commands::gather::gather;
+use crate::client::commands::bitmap::{self, BitRange, Combination, Operation, Unit, is_backward};
 use crate::client::commands::options::{self, integer};
-use crate::client::commands::value::{modify, read_value, with_text};
+use crate::client::commands::records::Records;
+use crate::client::commands::value::{modify, string_len, string_of, with_text};
 use crate::client::commands::words::{is, number};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument must be 1 or 0.");
 const NOT_OF_MANY: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
+
+/// A BITOP with a result this long lets other clients run after each source.
+const YIELD_BYTES: usize = 1 << 20;
 
 /// `SETBIT key offset value`.
 pub async fn setbit(cx: &Context, args: &Arguments) -> Answer {
@@ -88,9 +92,11 @@ pub async fn bitop(cx: &Context, args: &Arguments) -> Answer {
     if operation == Operation::Not && args.len() != 4 {
         return Err(NOT_OF_MANY);
     }
-    let sources =
-        gather(args.from(3), async |key| Ok(read_value(cx, key).await?.unwrap_or_default())).await?;
-    let result = bitmap::combine(operation, &sources);
+    let footprint = Footprint::default();
+    let sources = Records::read(cx, args.from(3), &footprint).await?;
+    let length = sources.distinct().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
+    let _expansion = Footprint::of_expansion(cx, length, sources.distinct().iter().map(Record::bytes).sum())?;
+    let result = combine(cx, operation, sources, length).await?;
     let change = match result.as_slice() {
         [] => Modify::Delete,
         value => Modify::Set {
@@ -103,6 +109,26 @@ pub async fn bitop(cx: &Context, args: &Arguments) -> Answer {
     };
     cx.modify(cx.db(), args.get(2), &change).await?;
     Ok(Reply::count(result.len()))
+}
+
+/// The result of a BITOP, which is `length` bytes long. Only one source at a time is assembled.
+async fn combine(
+    cx: &Context,
+    operation: Operation,
+    sources: Records,
+    length: usize,
+) -> Result<Vec<u8>, CommandError> {
+    let footprint = Footprint::default();
+    footprint.add_value(cx, length)?;
+    let mut result = Combination::new(operation, length);
+    for (source, times) in sources.into_counted() {
+        result.add(&string_of(&source, cx.now())?.unwrap_or_default(), times);
+        if length >= YIELD_BYTES {
+            drop(source);
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(result.into_bytes())
 }
 
 /// The unit at argument `index`, if there is one: bytes by default.

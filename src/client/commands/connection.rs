@@ -9,7 +9,9 @@ use crate::client::acl::{DEFAULT, Users};
 use crate::client::commands::REDIS_VERSION;
 use crate::client::commands::client::line;
 use crate::client::commands::options::parse_database;
-use crate::client::commands::words::{is, is_printable_word, number, refusal, shown};
+use crate::client::commands::words::{
+    check_client_name_length, is, is_printable_word, number, refusal, shown,
+};
 use crate::client::commands::{Answer, CommandError, Immediate};
 use crate::client::settings::{ReplyMode, SessionSettings};
 use crate::config::Config;
@@ -190,6 +192,7 @@ impl<'a> Hello<'a> {
                 if !is_printable_word(name) {
                     return Err(BAD_CLIENT_NAME);
                 }
+                check_client_name_length(name)?;
                 hello.name = Some(name);
                 at += 2;
             } else {

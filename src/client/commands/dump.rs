@@ -1,7 +1,7 @@
 //! `DUMP` and `RESTORE`: values in Redis's format, so that keys go from one to the other and back.
 
 use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
-use gyre_collections::{dumped, restored};
+use gyre_collections::{check_restorable, dumped, restored};
 use gyre_protocol::Reply;
 use gyre_rdb::{Error, Value};
 use gyre_storage::{UnixMillis, View};
@@ -11,6 +11,7 @@ use crate::client::commands::options::integer;
 use crate::client::commands::value::exists;
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 const BUSY: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
 const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");
@@ -19,9 +20,16 @@ const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, 
 const BAD_SUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
 const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
+/// The first byte of the payload of a string.
+const STRING_TYPE: u8 = 0;
+/// A collection may take this multiple of its payload's size in memory, plus [`EXPANDED_BYTES_BASE`].
+const EXPANSION_MAX: usize = 32;
+const EXPANDED_BYTES_BASE: usize = 32 << 20;
+
 /// `DUMP key`.
 pub async fn dump(cx: &Context, args: &Arguments) -> Answer {
     let record = cx.read(cx.db(), args.get(1)).await?;
+    let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
     let string = View::text(view).map(|text| Value::String(text.into_owned()));
     let value = string.or_else(|| dumped(&drafted(&record, cx.now())));
@@ -83,6 +91,10 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
         }
         return Ok(Reply::Ok);
     }
+    check_restorable(&value)?;
+    // `replace` counts a collection.
+    let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
+    let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
     let is_written = match restored(value, cx.now()) {
         Ok(stored) => replace(cx, (cx.db(), key), is_new, expiry, stored).await?,
         Err(string) if is_new => {
@@ -108,11 +120,27 @@ fn parse(
     let ttl = u64::try_from(integer(args.get(2))?).map_err(|_| BAD_TTL)?;
     let start = if options.is_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(start.saturating_add(ttl)));
-    match gyre_rdb::restore(args.get(3), cx.string_bytes_max()) {
+    match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
+        Err(Error::TooLarge { bytes_max }) => Err(CommandError::Text(
+            format!(
+                "ERR the payload expands to more than {bytes_max} bytes: write the value in smaller parts"
+            )
+            .into(),
+        )),
         Ok(value) if !value.is_nothing() => Ok((expiry, value)),
         Err(Error::Checksum) => Err(BAD_SUM),
         _ => Err(BAD_DATA),
     }
+}
+
+/// The memory that the value in `payload` may take. Writing a collection takes several times its size, so a compressed
+/// one may expand less than a string.
+fn decoded_bytes_max(cx: &Context, payload: &[u8]) -> u64 {
+    if payload.first() == Some(&STRING_TYPE) {
+        return cx.string_bytes_max();
+    }
+    let expanded = payload.len().saturating_mul(EXPANSION_MAX).saturating_add(EXPANDED_BYTES_BASE);
+    cx.string_bytes_max().min(expanded.min(cx.shared().request_memory.bytes_max() / 2) as u64)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! [transactions](crate::client::transaction).
 
 use gyre_cluster::coordinator::Wanted;
-use gyre_cluster::modify::{self, Modify, ModifyReply, put_command};
+use gyre_cluster::modify::{self, Modify, ModifyReply, limits, put_command};
 use gyre_cluster::outcome::Failure;
 use gyre_collections::{
     Answer as Said, Draft, End, Refusal, Stored, find, find_many, places, replacement, stream,
@@ -12,11 +12,17 @@ use gyre_collections::{
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Kind, Record, UnixMillis};
 
-use crate::client::commands::gather::gather;
 use crate::client::commands::options::integer;
+use crate::client::commands::records::Records;
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::{Footprint, over_limit};
 use crate::client::table;
+
+/// How many members repeated keys may add to the input of a set operation, unless the distinct keys have more.
+const REPEATED_MEMBERS_MAX: usize = 4 << 20;
+/// What each element of a replaced collection counts for, besides its bytes.
+const STORED_ELEMENT_BYTES: usize = 128;
 
 /// Commands that draw elements.
 const DRAWING: [&str; 3] = ["srandmember", "hrandfield", "zrandmember"];
@@ -135,13 +141,33 @@ pub async fn combine(cx: &Context, args: &Arguments) -> Answer {
     let words: Vec<&[u8]> = args.from(1).collect();
     let keys = (command.keys)(&words)?;
     let sources = words.get(keys.sources).unwrap_or_default();
-    let sources = gather(sources.iter().copied(), |key| draft(cx, key)).await?;
-    let combined = (command.run)(&sources, &words)?;
+    let combined = {
+        let footprint = Footprint::default();
+        footprint.add_values(cx, sources.len() * size_of::<Draft>())?;
+        let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
+        check_repeated_sources(&records)?;
+        let sources: Vec<Draft> = records.iter().map(|record| drafted(record, cx.now())).collect();
+        (command.run)(&sources, &words)?
+    };
     let destination = keys.destination.and_then(|index| words.get(index).copied());
     if let (Some(destination), Some(stored)) = (destination, combined.store) {
         replace(cx, (cx.db(), destination), false, None, stored).await?;
     }
     Ok(reply(combined.answer))
+}
+
+/// Rejects sources whose repetitions would dominate the time and the memory that combining them takes.
+fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
+    let members =
+        |record: &Record| record.elements().map_or(0, |all| all.len(Kind::Set) + all.len(Kind::SortedSet));
+    let distinct: usize = records.distinct().iter().map(members).sum();
+    let repeated = records.iter().map(members).sum::<usize>() - distinct;
+    if repeated > distinct.max(REPEATED_MEMBERS_MAX) {
+        return Err(CommandError::text(
+            "ERR repeated keys add more than 4194304 members to the input: name each key once",
+        ));
+    }
+    Ok(())
 }
 
 /// Puts `stored` in the place of whatever the key `to` has. With `is_new` only if there is nothing: `false` if there is.
@@ -156,6 +182,11 @@ pub async fn replace(
         cx.modify(to.0, to.1, &Modify::Delete).await?;
         return Ok(true);
     }
+    // The primary checks the name as well, but a string at the key would have been deleted by then.
+    limits::check_collection(to.1, stored.elements.len()).map_err(|error| over_limit(cx, error.into()))?;
+    let footprint = Footprint::default();
+    footprint.add_value(cx, stored.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
+    footprint.add_values(cx, stored.elements.len() * STORED_ELEMENT_BYTES)?;
     let words = replacement(is_new, expiry, stored);
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let replaced = run_at(cx, to.0, to.1, b"gyre.replace", &words).await;

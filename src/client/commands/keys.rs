@@ -10,6 +10,7 @@ use crate::client::commands::gather::sum;
 use crate::client::commands::options;
 use crate::client::commands::value::{exists, modify_count, type_name};
 use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
+use crate::client::footprint::Footprint;
 
 const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 const SAME_KEY: CommandError = CommandError::text("ERR source and destination objects are the same");
@@ -91,6 +92,7 @@ async fn write_as(
 ) -> Result<Transfer, CommandError> {
     let now = cx.now();
     let expiry = record.expiry(now);
+    let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
         None => return Ok(Transfer::NoSource),
         Some(View::Elements(kind)) => {

@@ -2,12 +2,13 @@
 
 use gyre_protocol::Reply;
 
-use crate::client::commands::gather::gather;
 use crate::client::commands::options::integer;
+use crate::client::commands::records::Records;
 use crate::client::commands::subsequence::{Common, is_too_large, longest_common, steps};
-use crate::client::commands::value::read_value;
+use crate::client::commands::value::string_of;
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 const LENGTH_AND_INDEXES: CommandError =
     CommandError::text("ERR If you want both the length and indexes, please just use IDX.");
@@ -29,13 +30,18 @@ struct Wanted {
 /// `LCS`.
 pub async fn lcs(cx: &Context, args: &Arguments) -> Answer {
     let wanted = parse(args)?;
-    let mut values =
-        gather([args.get(1), args.get(2)], async |key| Ok(read_value(cx, key).await?.unwrap_or_default()))
-            .await?;
-    let (second, first) = (values.pop().unwrap_or_default(), values.pop().unwrap_or_default());
-    if is_too_large(&first, &second, cx.string_bytes_max()) {
+    let footprint = Footprint::default();
+    let records = Records::read(cx, args.from(1).take(2), &footprint).await?;
+    let strings = records.iter().map(|record| string_of(record, cx.now())).collect::<Result<Vec<_>, _>>()?;
+    let string = |index: usize| strings.get(index).and_then(Option::as_deref).unwrap_or_default();
+    let (first, second) = (string(0), string(1));
+    if is_too_large(first, second, cx.string_bytes_max()) {
         return Err(TOO_LARGE);
     }
+    let table_bytes =
+        usize::try_from(steps(first, second)).unwrap_or(usize::MAX).saturating_mul(size_of::<u32>());
+    footprint.add_value(cx, table_bytes)?;
+    let (first, second) = (first.to_vec(), second.to_vec());
     let common = if steps(&first, &second) <= STEPS_INLINE_MAX {
         longest_common(&first, &second)
     } else {

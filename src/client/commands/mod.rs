@@ -34,6 +34,7 @@ pub mod multi;
 pub mod object;
 pub mod options;
 pub mod pubsub;
+pub mod records;
 pub mod replicas;
 pub mod scan;
 pub mod scripting;

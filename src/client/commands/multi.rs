@@ -6,18 +6,19 @@ use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, View};
 
 use crate::client::commands::gather::gather;
-use crate::client::commands::value::exists;
+use crate::client::commands::records::Records;
+use crate::client::commands::value::{exists, string_len};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 /// `MGET key …`.
 pub async fn mget(cx: &Context, args: &Arguments) -> Answer {
-    let values = gather(args.from(1), async |key| {
-        let record = cx.read(cx.db(), key).await?;
-        // A collection is answered like a key that is not there.
-        let text = record.view(cx.now()).and_then(View::text);
-        Ok::<_, CommandError>(text.map_or(Reply::Null, |text| Reply::Bulk(text.into_owned())))
-    });
-    Ok(Reply::Array(values.await?))
+    let footprint = Footprint::default();
+    let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
+    records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
+    // A collection is answered like a key that is not there.
+    let texts = records.iter().map(|record| record.view(now).and_then(View::text));
+    Ok(Reply::Array(texts.map(|text| text.map_or(Reply::Null, Reply::bulk)).collect()))
 }
 
 /// `MSET key value …`.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gyre_cluster::channels::{ByKind, Full, Kind};
+use gyre_collections::glob;
 use gyre_protocol::Reply;
 
 use crate::client::channels::{self, confirmation};
@@ -19,6 +20,9 @@ const FULL: &str = "ERR the clients of this node have too many subscriptions";
 
 /// `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`.
 pub async fn subscribe(cx: &Context, args: &Arguments, kind: Kind) -> Answer {
+    if kind == Kind::Pattern {
+        args.from(1).try_for_each(glob::check)?;
+    }
     change(cx, kind, true, &args.from(1).collect::<Vec<_>>()).await
 }
 
@@ -80,7 +84,7 @@ fn count(settings: &SessionSettings, kind: Kind) -> usize {
 /// `PUBLISH channel message`, `SPUBLISH shardchannel message`: how many clients there are to get it.
 pub async fn publish(cx: &Context, args: &Arguments, kind: Kind) -> Answer {
     if let Some(transaction) = cx.transaction() {
-        transaction.post(kind, args.get(1), args.get(2));
+        transaction.post(cx, kind, args.get(1), args.get(2));
         return Ok(number(channels::audience(cx.worker(), cx.shared(), kind, args.get(1)).await));
     }
     let clients = channels::publish(cx.worker(), cx.shared(), (kind, args.get(1)), args.get(2)).await?;
@@ -104,6 +108,7 @@ pub async fn channels(cx: &Context, args: &Arguments, kind: Kind) -> Answer {
         3 => args.get(2),
         _ => return Err(too_many_options(args.get(0), args.get(1))),
     };
+    glob::check(pattern)?;
     let names = channels::names(cx.worker(), cx.shared(), kind, pattern).await;
     Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
 }

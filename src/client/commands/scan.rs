@@ -14,6 +14,7 @@ use crate::client::commands::options;
 use crate::client::commands::value::{self, exists};
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 /// Behind the last position prefix.
 pub const RING_END: u64 = 1 << 32;
@@ -30,6 +31,7 @@ const RANDOM_PAGE: usize = 32;
 pub async fn scan(cx: &Context, args: &Arguments) -> Answer {
     let cursor = options::parse_cursor(args.get(1))?;
     let options = options::parse_scan(args.from(2))?;
+    options.pattern.map_or(Ok(()), glob::check)?;
     let (start, end) = options.pattern.map_or((0, RING_END), range_of_pattern);
     let from = ahead::position_of(cursor).max(start);
     if from >= end {
@@ -61,14 +63,18 @@ pub async fn keys(cx: &Context, args: &Arguments) -> Answer {
         let found = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));
         return Ok(Reply::Array(found.into_iter().collect()));
     }
+    glob::check(pattern)?;
     let (start, end) = range_of_pattern(pattern);
-    let mut found = Vec::new();
+    let (mut found, footprint) = (Vec::new(), Footprint::default());
     let mut from = Some(start);
     while let Some(start) = from {
         let page = cx.scan(cx.db(), start, end, KEYS_PAGE).await?;
         from = next_of(&page, start, end);
         let names = page.keys.into_iter().map(|key| key.name);
-        found.extend(names.filter(|name| glob::matches(pattern, name)).map(Reply::Bulk));
+        let matching: Vec<Reply> =
+            names.filter(|name| glob::matches(pattern, name)).map(Reply::Bulk).collect();
+        footprint.add_values(cx, matching.iter().map(Reply::memory_bytes).sum())?;
+        found.extend(matching);
     }
     Ok(Reply::Array(found))
 }

@@ -7,10 +7,14 @@ use gyre_protocol::Reply;
 use gyre_storage::{Kind, View};
 
 use crate::client::commands::elements::{draft, replace, reply};
-use crate::client::commands::gather::gather;
+use crate::client::commands::records::Records;
 use crate::client::commands::words::{is, refusal};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 use crate::client::table;
+
+/// How many looked-up records are held at a time.
+const LOOKUPS_AT_ONCE: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
 pub async fn sort(cx: &Context, args: &Arguments) -> Answer {
@@ -25,11 +29,15 @@ pub async fn sort(cx: &Context, args: &Arguments) -> Answer {
         return Err(refusal(text));
     }
     let source = draft(cx, args.get(1)).await?;
-    let weights = look_up(cx, sorting.lookups(&source)).await?;
-    let sorted = sorting.run(&source, &weights)?;
-    let looked_up = look_up(cx, sorted.lookups()).await?;
+    let footprint = Footprint::default();
+    footprint.add_values(cx, sorting.lookups_bytes(&source))?;
+    let sorted = sorting.run(&source, &look_up(cx, sorting.lookups(&source), &footprint).await?)?;
+    footprint.add_values(cx, sorted.get_bytes())?;
+    let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
     let Some(destination) = &sorting.store else { return Ok(reply(sorted.answer(looked_up))) };
     let values = sorted.values(looked_up);
+    // `replace` counts the values from here on.
+    drop(footprint);
     let count = Reply::count(values.len());
     let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
     replace(cx, (cx.db(), destination), false, None, Stored { kind: Kind::List, elements }).await?;
@@ -53,15 +61,27 @@ fn reading_option(words: &[&[u8]]) -> Option<&'static str> {
     None
 }
 
-/// What other keys, or their fields, say.
-async fn look_up(cx: &Context, lookups: Vec<Lookup>) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
-    gather(lookups, async |Lookup { key, field }| {
-        let record = cx.read(cx.db(), &key).await?;
-        let Some(field) = field else {
-            return Ok(record.view(cx.now()).and_then(View::text).map(Cow::into_owned));
-        };
-        let fields = gyre_cluster::modify::draft(&record, cx.now(), 0);
-        Ok(fields.get(Kind::Hash, &field).map(|field| field.value().to_vec()))
-    })
-    .await
+/// The values of `lookups`, which are counted in `footprint`.
+async fn look_up(
+    cx: &Context,
+    lookups: Vec<Lookup>,
+    footprint: &Footprint,
+) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
+    let mut values = Vec::with_capacity(lookups.len());
+    for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
+        let read_set = Footprint::default();
+        let records = Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &read_set).await?;
+        for (Lookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
+            let value = match field {
+                None => record.view(cx.now()).and_then(View::text).map(Cow::into_owned),
+                Some(field) => {
+                    let fields = gyre_cluster::modify::draft(record, cx.now(), 0);
+                    fields.get(Kind::Hash, field).map(|field| field.value().to_vec())
+                }
+            };
+            footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;
+            values.push(value);
+        }
+    }
+    Ok(values)
 }

@@ -10,10 +10,12 @@ use gyre_protocol::Reply;
 use gyre_storage::Kind;
 
 use crate::client::commands::blocking;
-use crate::client::commands::elements::{draft, read, write};
+use crate::client::commands::elements::{drafted, read, write};
 use crate::client::commands::gather::gather;
+use crate::client::commands::records::Records;
 use crate::client::commands::words::{refusal, too_many_options};
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 /// A command whose errors name its key: `XPENDING`, `XCLAIM`, `XAUTOCLAIM`.
 pub async fn named(cx: &Context, args: &Arguments) -> Answer {
@@ -45,11 +47,20 @@ pub async fn xread(cx: &Context, args: &Arguments) -> Answer {
     let words: Vec<&[u8]> = args.from(1).collect();
     let reading = Reading::parse(&words, false)?;
     // What `$` means is settled once: whoever waits looks again behind the same entries.
-    let starts = gather(reading.streams.iter(), async |(key, start)| {
-        Ok::<_, CommandError>(Start::parse(&draft(cx, key).await?, start)?)
-    });
-    let starts = starts.await?;
+    let starts = inspect(cx, &reading, |stream, _, start| Start::parse(stream, start)).await?;
     wait(cx, &reading, async || read_once(cx, &reading, &starts).await).await
+}
+
+/// The result of `look` for each stream of `reading`, given the stream, its key and its start ID.
+async fn inspect<T>(
+    cx: &Context,
+    reading: &Reading<'_>,
+    look: impl Fn(&Draft, &[u8], &[u8]) -> Result<T, Refusal>,
+) -> Result<Vec<T>, CommandError> {
+    let footprint = Footprint::default();
+    let records = Records::read(cx, reading.streams.iter().map(|(key, _)| *key), &footprint).await?;
+    let streams = records.iter().zip(&reading.streams);
+    streams.map(|(record, (key, start))| Ok(look(&drafted(record, cx.now()), key, start)?)).collect()
 }
 
 /// Tries until `attempt` gives something, if the command has `BLOCK`.
@@ -80,9 +91,11 @@ async fn read_once(
     starts: &[Start],
 ) -> Result<Option<Reply>, CommandError> {
     let count = reading.count.to_string().into_bytes();
-    let streams = reading.streams.iter().zip(starts);
+    let (streams, footprint) = (reading.streams.iter().zip(starts), Footprint::default());
     let found = gather(streams, async |((key, _), start)| {
-        Ok((*key, read(cx, key, b"xread", &[&start.text(), &count]).await?))
+        let entries = read(cx, key, b"xread", &[&start.text(), &count]).await?;
+        footprint.add_value(cx, entries.memory_bytes())?;
+        Ok((*key, entries))
     });
     Ok(by_key(found.await?))
 }
@@ -94,10 +107,7 @@ pub async fn xreadgroup(cx: &Context, args: &Arguments) -> Answer {
     let (group, _) = reading.group.ok_or(CommandError::SYNTAX)?;
     if reading.streams.len() > 1 {
         // Nothing is delivered if one of them is refused.
-        let keys: Vec<Draft> = gather(reading.streams.iter(), |(key, _)| draft(cx, key)).await?;
-        for (stream, (key, start)) in keys.iter().zip(&reading.streams) {
-            check(stream, key, group, start)?;
-        }
+        inspect(cx, &reading, |stream, key, start| check(stream, key, group, start)).await?;
     }
     wait(cx, &reading, async || deliver_once(cx, &reading).await).await
 }
@@ -107,10 +117,15 @@ async fn deliver_once(cx: &Context, reading: &Reading<'_>) -> Result<Option<Repl
     let (group, consumer) = reading.group.ok_or(CommandError::SYNTAX)?;
     let count = reading.count.to_string().into_bytes();
     let acknowledged: &[u8] = if reading.is_acknowledged { b"noack" } else { b"ack" };
-    let mut found = Vec::new();
+    let (mut found, footprint) = (Vec::new(), Footprint::default());
     for (key, start) in &reading.streams {
         let words = [key, group, consumer, &count, acknowledged, start];
-        found.push((*key, write(cx, key, b"xreadgroup", &words).await?));
+        let entries = write(cx, key, b"xreadgroup", &words).await?;
+        // New entries are delivered only once, so they cannot be repeated and must not be dropped.
+        if *start != b">" {
+            footprint.add_value(cx, entries.memory_bytes())?;
+        }
+        found.push((*key, entries));
     }
     Ok(by_key(found))
 }

@@ -1,5 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
+use std::collections::HashSet;
 use std::rc::Rc;
 
 use gyre_protocol::Reply;
@@ -40,14 +41,15 @@ pub async fn watch(cx: &Context, args: &Arguments) -> Answer {
     if connection.session.borrow().settings.multi.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
     }
-    for key in args.from(1) {
+    let mut new: HashSet<&[u8]> = args.from(1).collect();
+    for watched in connection.session.borrow().queue.watched.iter().filter(|watched| watched.db == cx.db()) {
+        new.remove(&watched.key[..]);
+    }
+    for key in args.from(1).filter(|key| new.remove(key)) {
         let record = cx.read_whole(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
-        let is_watched = |watched: &Watched| watched.db == cx.db() && watched.key == key;
-        if !session.queue.watched.iter().any(is_watched) {
-            session.queue.watched.push(Watched::new(cx.db(), key, &record, cx.now()));
-            session.settings.watched = session.queue.watched.len();
-        }
+        session.queue.watched.push(Watched::new(cx.db(), key, &record, cx.now()));
+        session.settings.watched = session.queue.watched.len();
     }
     Ok(Reply::Ok)
 }

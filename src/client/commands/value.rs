@@ -13,6 +13,12 @@ pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]
     record.view(now).map(|view| view.text().ok_or(CommandError::WRONG_TYPE)).transpose()
 }
 
+/// The length of the string at the key at `now`; 0 if there is none. Does not assemble a string from its chunks.
+pub fn string_len(record: &Record, now: UnixMillis) -> usize {
+    let assembled = || record.view(now).and_then(View::text).map_or(0, |text| text.len());
+    record.text(now).map_or_else(assembled, |text| text.len())
+}
+
 /// Bytes that a client could read of the key at `now`.
 pub fn size_of(record: &Record, now: UnixMillis) -> usize {
     match record.view(now) {
@@ -43,12 +49,6 @@ pub fn value_reply(record: &Record, now: UnixMillis) -> Answer {
 pub async fn exists(cx: &Context, key: &[u8]) -> Result<bool, CommandError> {
     let record = cx.read_versions(cx.db(), key).await?;
     Ok(record.is_live(cx.now()))
-}
-
-/// The string at the key in the connection's database, owned.
-pub async fn read_value(cx: &Context, key: &[u8]) -> Result<Option<Vec<u8>>, CommandError> {
-    let record = cx.read(cx.db(), key).await?;
-    Ok(string_of(&record, cx.now())?.map(Cow::into_owned))
 }
 
 /// What `look` makes of the string at the key in the connection's database, of which it may need only a part.

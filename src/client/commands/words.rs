@@ -63,6 +63,19 @@ pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     ))
 }
 
+/// The longest name, library name or library version of a client. Logs and `CLIENT LIST` repeat them.
+const CLIENT_NAME_BYTES_MAX: usize = 4 << 10;
+
+/// Checks the length of a client's name, library name or library version.
+pub fn check_client_name_length(name: &[u8]) -> Result<(), CommandError> {
+    if name.len() > CLIENT_NAME_BYTES_MAX {
+        return Err(CommandError::text(
+            "ERR client name or library info is too long: the limit is 4096 bytes",
+        ));
+    }
+    Ok(())
+}
+
 /// Whether `text` may be a client's name or library: printable ASCII without spaces. Empty counts as printable.
 pub fn is_printable_word(text: &[u8]) -> bool {
     text.iter().all(u8::is_ascii_graphic)

@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use gyre_cluster::modify::context::CausalContext;
 use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
-use gyre_storage::{KeyRef, LiveSibling, Record, UnixMillis, Version, View};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use gyre_protocol::Reservation;
+use gyre_storage::{KeyRef, LiveSibling, Record, UnixMillis, Version};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
@@ -19,6 +20,7 @@ use crate::client::access::OVERWEIGHT;
 use crate::client::commands::scan::{RING_END, next_of};
 use crate::client::commands::siblings::{cluster, context_of};
 use crate::client::commands::{CommandError, Context};
+use crate::client::footprint::OUT_OF_MEMORY;
 
 /// What a value was written with, and a write of it gives back ([`crate::client::commands::siblings`]).
 const CONTEXT: HeaderName = HeaderName::from_static("gyre-context");
@@ -80,22 +82,29 @@ async fn get<B>(front: &Front, request: &Request<B>, key: &[u8]) -> Result<Answe
     let siblings = record.siblings(cx.now());
     let mut answer = match siblings[..] {
         [] => Problem::new(StatusCode::NOT_FOUND, "there is no such key").into_answer(),
-        [ref only] => value(request, &record, only)?,
-        ref all => several(all)?,
+        [ref only] => value(&cx, request, &record, only)?,
+        ref all => several(&cx, all)?,
     };
     let context = CausalContext::of(&record).token(cluster(&cx), KeyRef::new(asked.db, key));
     answer.headers_mut().insert(CONTEXT, header(context)?);
     Ok(answer)
 }
 
-fn value<B>(request: &Request<B>, record: &Record, only: &LiveSibling<'_>) -> Result<Answer, Problem> {
+fn value<B>(
+    cx: &Context,
+    request: &Request<B>,
+    record: &Record,
+    only: &LiveSibling<'_>,
+) -> Result<Answer, Problem> {
     let version = record.newest_version();
     let mut answer = if question::is_known(request.headers(), version) {
         let mut unchanged = Response::new(Full::default());
         *unchanged.status_mut() = StatusCode::NOT_MODIFIED;
         unchanged
     } else {
-        text(VALUE_TYPE, bytes_of(only.value))
+        let mut body = Reserved::new(cx);
+        body.append(&only.value.text().unwrap_or_default())?;
+        text(VALUE_TYPE, Bytes::from_owner(body))
     };
     let headers = answer.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -108,24 +117,20 @@ fn value<B>(request: &Request<B>, record: &Record, only: &LiveSibling<'_>) -> Re
 }
 
 /// All values that were written concurrently, newest first, as one message of several parts.
-fn several(siblings: &[LiveSibling<'_>]) -> Result<Answer, Problem> {
+fn several(cx: &Context, siblings: &[LiveSibling<'_>]) -> Result<Answer, Problem> {
     let boundary = format!("gyre-{:032x}", rand::random::<u128>());
-    let mut body = Vec::new();
+    let mut body = Reserved::new(cx);
     for sibling in siblings {
-        body.extend_from_slice(format!("--{boundary}\r\nContent-Type: {VALUE_TYPE}\r\n\r\n").as_bytes());
-        body.extend_from_slice(&bytes_of(sibling.value));
-        body.extend_from_slice(b"\r\n");
+        body.append(format!("--{boundary}\r\nContent-Type: {VALUE_TYPE}\r\n\r\n").as_bytes())?;
+        body.append(&sibling.value.text().unwrap_or_default())?;
+        body.append(b"\r\n")?;
     }
-    body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
-    let mut answer = text(VALUE_TYPE, body);
+    body.append(format!("--{boundary}--\r\n").as_bytes())?;
+    let mut answer = text(VALUE_TYPE, Bytes::from_owner(body));
     *answer.status_mut() = StatusCode::MULTIPLE_CHOICES;
     let content_type = header(format!("multipart/mixed; boundary={boundary}"))?;
     answer.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(answer)
-}
-
-fn bytes_of(value: View<'_>) -> Bytes {
-    value.text().map_or_else(Bytes::new, |text| Bytes::from(text.into_owned()))
 }
 
 async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<Answer, Problem> {
@@ -136,7 +141,7 @@ async fn put(front: &Front, request: Request<Incoming>, key: &[u8]) -> Result<An
     }
     let condition = question::condition(request.headers())?;
     let context = context(&cx, &request, condition, asked.db, key)?;
-    let value = body(request, cx.string_bytes_max()).await?;
+    let value = body(&cx, request).await?;
     if cx.node().is_overweight.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, OVERWEIGHT));
     }
@@ -216,7 +221,9 @@ fn refuse_forms<B>(request: &Request<B>) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn body(request: Request<Incoming>, bytes_max: u64) -> Result<Bytes, Problem> {
+/// Receives the body, which draws on the node's memory budget as it arrives.
+async fn body(cx: &Context, request: Request<Incoming>) -> Result<Bytes, Problem> {
+    let bytes_max = cx.string_bytes_max();
     let too_long = || {
         let detail = format!("a value has {bytes_max} bytes at most (proto-max-bulk-len)");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
@@ -226,11 +233,39 @@ async fn body(request: Request<Incoming>, bytes_max: u64) -> Result<Bytes, Probl
     if length.is_some_and(|length: u64| length > bytes_max) {
         return Err(too_long());
     }
-    let limit = usize::try_from(bytes_max).unwrap_or(usize::MAX);
-    match Limited::new(request.into_body(), limit).collect().await {
-        Ok(body) => Ok(body.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(too_long()),
-        Err(error) => Err(Problem::bad(format!("the body did not arrive: {error}"))),
+    let (mut body, mut value) = (request.into_body(), Reserved::new(cx));
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Problem::bad(format!("the body did not arrive: {error}")))?;
+        let data = frame.into_data().unwrap_or_default();
+        if (value.bytes.len() + data.len()) as u64 > bytes_max {
+            return Err(too_long());
+        }
+        value.append(&data)?;
+    }
+    Ok(Bytes::from_owner(value))
+}
+
+/// A request or response body that draws on the node's memory budget for as long as it exists.
+struct Reserved {
+    bytes: Vec<u8>,
+    memory: Reservation,
+}
+
+impl Reserved {
+    fn new(cx: &Context) -> Reserved {
+        Reserved { bytes: Vec::new(), memory: cx.shared().request_memory.reservation() }
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), Problem> {
+        self.memory.grow(bytes.len()).map_err(|_| Problem::unavailable(OUT_OF_MEMORY))?;
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

@@ -10,6 +10,9 @@ use super::{Command, KeySpec, Place, introspect, lookup, top_level};
 
 /// `COMMAND DOCS [name …]`: a map from names to what the manual says; unknown names are left out.
 pub fn docs(names: Args<'_>) -> Reply {
+    if names.len() > introspect::NAMES_MAX {
+        return Reply::error(introspect::TOO_MANY_NAMES);
+    }
     let commands: Vec<&Command> = if names.is_empty() {
         top_level().collect()
     } else {

@@ -6,6 +6,10 @@ use gyre_protocol::{Args, Reply};
 use super::flags::{Words, key_flags};
 use super::{Command, KeySpec, Place, all, in_category, lookup, resolve, top_level};
 
+/// The most names in one `COMMAND INFO` or `COMMAND DOCS`: more than there are commands. Each adds kilobytes to the reply.
+pub(super) const NAMES_MAX: usize = 1_024;
+pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
+
 /// `COMMAND`.
 pub fn commands() -> Reply {
     Reply::Array(top_level().map(info).collect())
@@ -28,6 +32,9 @@ pub fn by_full_name(name: &[u8]) -> Option<&'static Command> {
 pub fn infos(names: Args<'_>) -> Reply {
     if names.is_empty() {
         return commands();
+    }
+    if names.len() > NAMES_MAX {
+        return Reply::error(TOO_MANY_NAMES);
     }
     Reply::Array(names.iter().map(|name| by_full_name(name).map_or(Reply::Null, info)).collect())
 }

@@ -11,7 +11,9 @@ use gyre_protocol::{Args, Reply, integer};
 use crate::client::acl::Users;
 use crate::client::commands::Immediate;
 use crate::client::commands::connection::BAD_CLIENT_NAME;
-use crate::client::commands::words::{is, is_printable_word, number, one_of, refusal, shown};
+use crate::client::commands::words::{
+    check_client_name_length, is, is_printable_word, number, one_of, refusal, shown,
+};
 use crate::client::commands::{Answer, CommandError};
 use crate::client::registry::{ClientEntry, ClientRegistry, Unblocked};
 use crate::client::settings::{ReplyMode, SessionSettings};
@@ -34,6 +36,7 @@ pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
     if !is_printable_word(args.arg(2)) {
         return Err(BAD_CLIENT_NAME);
     }
+    check_client_name_length(args.arg(2))?;
     settings.name = args.arg(2).to_vec();
     Ok(Reply::Ok)
 }
@@ -52,6 +55,7 @@ pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
             "ERR {attribute} cannot contain spaces, newlines or special characters."
         )));
     }
+    check_client_name_length(value)?;
     *target = value.to_vec();
     Ok(Reply::Ok)
 }

@@ -1,0 +1,132 @@
+//! Memory accounting for commands and transactions, against the node's [budget](super::shared::Shared::request_memory).
+//!
+//! A command whose memory is not proportional to its request counts it in a [`Footprint`] while it builds its result.
+//! `docs/limits.md` states the rules.
+
+use std::cell::RefCell;
+
+use gyre_protocol::{BudgetExhausted, Reservation, UNCOUNTED_BYTES};
+use gyre_storage::{KeyRef, Record};
+
+use crate::client::commands::{CommandError, Context};
+
+/// The error of a request that does not fit in the budget.
+pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node has left for requests in progress, and \
+                                 nothing was written: split it, retry later, or raise 'memory'";
+
+/// What an entry of a read set takes besides the key's name and record.
+const READ_ENTRY_BYTES: usize = 256;
+
+/// The memory that one command or one transaction holds. Dropping it returns that memory to the budget.
+#[derive(Default)]
+pub struct Footprint(RefCell<Usage>);
+
+#[derive(Default)]
+struct Usage {
+    /// Created on first need, so that small requests touch nothing that threads share.
+    reservation: Option<Reservation>,
+    /// Records that were read, except for `cached_bytes`.
+    read_bytes: usize,
+    /// Collections that were read and are presumably shared with the row cache.
+    cached_bytes: usize,
+    /// Replies, writes and messages.
+    produced_bytes: usize,
+    /// The largest single value among `produced_bytes`.
+    largest_bytes: usize,
+}
+
+impl Footprint {
+    /// Counts a value of `bytes` that is returned, written or published.
+    ///
+    /// # Errors
+    /// The budget is exhausted. The transaction of `cx`, if there is one, is aborted.
+    pub fn add_value(&self, cx: &Context, bytes: usize) -> Result<(), CommandError> {
+        let largest_bytes = self.0.borrow().largest_bytes.max(bytes);
+        self.0.borrow_mut().largest_bytes = largest_bytes;
+        self.add_values(cx, bytes)
+    }
+
+    /// As [`Footprint::add_value`], for many values that take `bytes` together.
+    pub fn add_values(&self, cx: &Context, bytes: usize) -> Result<(), CommandError> {
+        let usage = &mut *self.0.borrow_mut();
+        usage.produced_bytes = usage.produced_bytes.saturating_add(bytes);
+        usage.reserve(cx)
+    }
+
+    /// The footprint of a value of `value_bytes` that is expanded from only `source_bytes`: a sparse string or a compressed
+    /// payload. The difference never counts as the largest value, because a small request must not cause that many copies.
+    ///
+    /// # Errors
+    /// As [`Footprint::add_value`].
+    pub fn of_expansion(
+        cx: &Context,
+        value_bytes: usize,
+        source_bytes: usize,
+    ) -> Result<Footprint, CommandError> {
+        let footprint = Footprint::default();
+        footprint.add_values(cx, value_bytes.saturating_sub(source_bytes))?;
+        Ok(footprint)
+    }
+
+    /// Values of `bytes` were dropped. Their share of the reservation is kept for the next ones.
+    pub fn remove_values(&self, bytes: usize) {
+        let usage = &mut *self.0.borrow_mut();
+        usage.produced_bytes = usage.produced_bytes.saturating_sub(bytes);
+    }
+
+    /// Counts `record`, which was read from `key` and is kept.
+    ///
+    /// # Errors
+    /// As [`Footprint::add_value`].
+    pub fn add_read(&self, cx: &Context, key: KeyRef<'_>, record: &Record) -> Result<(), CommandError> {
+        let (usage, node, bytes) = (&mut *self.0.borrow_mut(), cx.node(), record.bytes());
+        let is_cached = record.elements().is_some()
+            && usage.cached_bytes + bytes <= node.config.load().row_cache_size
+            && node.rings.load().present.replicas(key.slot()).contains(&node.id);
+        if is_cached {
+            usage.cached_bytes += bytes;
+        } else {
+            // One key may be larger than the budget, and must stay usable.
+            usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
+        }
+        usage.read_bytes += READ_ENTRY_BYTES + key.key.len();
+        usage.reserve(cx)
+    }
+}
+
+impl Usage {
+    /// The size of the reservation. A produced value counts twice, because sending or committing it copies it. The
+    /// largest counts once, and reads overlap with results, so that a value of `proto-max-bulk-len` can be moved.
+    fn charged_bytes(&self) -> usize {
+        let copies = self.produced_bytes.saturating_sub(self.largest_bytes);
+        self.read_bytes.max(self.produced_bytes.saturating_add(copies))
+    }
+
+    fn reserve(&mut self, cx: &Context) -> Result<(), CommandError> {
+        let bytes = self.charged_bytes();
+        if bytes <= UNCOUNTED_BYTES {
+            return Ok(());
+        }
+        let reservation = self.reservation.get_or_insert_with(|| cx.shared().request_memory.reservation());
+        let missing = bytes.saturating_sub(reservation.bytes());
+        reservation.grow(missing).map_err(|_| over_limit(cx, CommandError::text(OUT_OF_MEMORY)))
+    }
+}
+
+/// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one. Redis has no
+/// such limits, so its clients do not expect a transaction to continue after one of its writes has failed for this reason.
+pub fn over_limit(cx: &Context, error: CommandError) -> CommandError {
+    if let Some(transaction) = cx.transaction() {
+        transaction.abort(&error);
+    }
+    error
+}
+
+/// Grows or shrinks `reservation` to `bytes`.
+///
+/// # Errors
+/// The budget has too little left. The reservation is unchanged.
+pub fn resize(reservation: &mut Reservation, bytes: usize) -> Result<(), BudgetExhausted> {
+    reservation.shrink(reservation.bytes().saturating_sub(bytes));
+    reservation.grow(bytes - reservation.bytes())
+}

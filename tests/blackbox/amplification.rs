@@ -1,0 +1,299 @@
+//! A small request does not take gigabytes: it is served in bounded memory, or rejected before it writes (`docs/limits.md`).
+//!
+//! Sparse strings (`SETRANGE` at a high offset) provide large values without the time it takes to store them.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use gyre_rdb::{Consumer, Group, Pending, Stream, Value};
+
+use crate::support::client::encode;
+use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
+
+const MIB: usize = 1 << 20;
+/// The budget of a test node is 640 MiB. Each unbounded variant of the requests below takes several gigabytes.
+const PEAK_BYTES_MAX: u64 = 1 << 30;
+const KEY_TOO_LONG: &str = "ERR key name is too long";
+const KEY_REPEATED: &str = "ERR key name length times number of elements";
+
+fn repeated(head: &str, tail: &str, times: usize) -> String {
+    head.to_string() + &format!(" {tail}").repeat(times)
+}
+
+fn numbers(range: std::ops::Range<usize>) -> String {
+    range.map(|number| format!(" {number}")).collect()
+}
+
+fn count(count: usize) -> Reply {
+    Reply::Integer(count.try_into().unwrap())
+}
+
+#[track_caller]
+fn assert_fails(reply: &Reply, prefix: &str) {
+    assert!(reply.error().starts_with(prefix), "expected {prefix}, got {:.200}", format!("{reply:?}"));
+}
+
+#[track_caller]
+fn assert_bounded(node: &Node) {
+    assert!(node.memory_peak() < PEAK_BYTES_MAX, "{} MiB", node.memory_peak() >> 20);
+}
+
+/// The reply of `EXEC` after `commands`.
+fn transaction(client: &mut Client, commands: impl IntoIterator<Item = String>) -> Reply {
+    let lines: Vec<String> = ["MULTI".into()].into_iter().chain(commands).chain(["EXEC".into()]).collect();
+    client.pipeline(&lines).pop().unwrap()
+}
+
+fn eval(client: &mut Client, script: &str) -> Reply {
+    client.call(&[b"EVAL", script.as_bytes(), b"0"])
+}
+
+#[test]
+fn no_command_creates_a_key_with_too_long_a_name_or_loses_data_trying() {
+    let cluster = Cluster::start(3);
+    let (string, collection) = ("s".repeat((64 << 10) + 1), "c".repeat(1025));
+    for mut client in cluster.clients() {
+        client.pipeline(&["SADD set a".into(), "SET string v".into(), format!("SET {collection} old")]);
+        let dump = gyre_rdb::dump(&Value::Set(vec![b"a".to_vec()]));
+        assert_fails(
+            &client.call(&[b"RESTORE", collection.as_bytes(), b"0", &dump, b"REPLACE"]),
+            KEY_TOO_LONG,
+        );
+        for line in [
+            format!("SET {string} v"),
+            format!("SET {string} v NX"),
+            format!("INCR {string}"),
+            format!("PFADD {string} a"),
+            format!("MSET string new {string} v"),
+            format!("RENAME string {string}"),
+            format!("HSET {collection}2 f v"),
+            format!("XADD {collection}2 * f v"),
+            format!("SMOVE set {collection}2 a"),
+            format!("RENAME set {collection}"),
+            format!("SUNIONSTORE {collection} set"),
+        ] {
+            assert_fails(&client.run(&line), KEY_TOO_LONG);
+            assert_fails(&transaction(&mut client, ["SET string new".into(), line]), KEY_TOO_LONG);
+        }
+        let script = "redis.call('set', 'string', 'new') redis.pcall('sadd', string.rep('x', 1025), 'a')";
+        assert_fails(&eval(&mut client, script), KEY_TOO_LONG);
+        assert_eq!(client.run("GET string"), Reply::bulk("v"));
+        assert_eq!(client.run("SCARD set"), Reply::Integer(1));
+        assert_eq!(client.run(&format!("GET {collection}")), Reply::bulk("old"));
+        assert_eq!(client.run(&format!("SET {} v", &string[1..])), Reply::ok());
+        assert_eq!(client.run(&format!("HMSET {} f v", &collection[1..])), Reply::ok());
+    }
+}
+
+#[test]
+fn one_write_repeats_a_long_name_only_so_often() {
+    let cluster = Cluster::start(1);
+    let (mut client, key) = (cluster.client(0), "k".repeat(1024));
+    assert_fails(&client.run(&format!("SADD {key}{}", numbers(0..80_000))), KEY_REPEATED);
+    let halves = [0..40_000, 40_000..80_000].map(|half| format!("SADD {key}{}", numbers(half)));
+    assert_fails(&transaction(&mut client, halves), KEY_REPEATED);
+    assert_fails(&client.run(&format!("SETRANGE {key} 500000000 x")), KEY_REPEATED);
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
+}
+
+#[test]
+fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[2].kill();
+    cluster.wait_noticed(&[2]);
+    let (mut client, key) = (cluster.client(0), "k".repeat(1024));
+    for half in [0..36_000, 36_000..72_000] {
+        assert_eq!(client.run(&format!("SADD {key}{}", numbers(half))), count(36_000));
+    }
+    cluster.nodes[2].restart();
+    cluster.wait_formed();
+    let mut client = cluster.client(2);
+    assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
+    eventually_equals("all replicas have the set", &count(72_000), || client.run(&format!("SCARD {key}")));
+}
+
+#[test]
+fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
+    let cluster = Cluster::start(1);
+    let (mut blocked, mut client, key) = (cluster.client(0), cluster.client(0), "k".repeat(1024));
+    blocked.send_raw(&encode(&[b"BLPOP", key.as_bytes(), b"0"])).unwrap();
+    eventually_equals("the client blocks", &"1".to_string(), || client.info("clients", "blocked_clients"));
+    assert_eq!(client.run(&format!("RPUSH {key}{}", numbers(0..1_000))), Reply::Integer(1_000));
+    assert_eq!(blocked.receive().unwrap(), Reply::Array(vec![Reply::bulk(&key), Reply::bulk("0")]));
+}
+
+#[test]
+fn repeated_keys_and_elements_take_bounded_memory() {
+    let cluster = Cluster::start(1);
+    let (mut client, value) = (cluster.client(0), "v".repeat(MIB));
+    for line in [
+        format!("SET string {value}"),
+        format!("HSET hash f {value}"),
+        format!("RPUSH list {value} {value}"),
+        format!("XADD stream 1-1 f {value}"),
+        format!("SADD set{}", numbers(0..10_000)),
+        format!("PFADD sketch{}", numbers(0..5_000)),
+        "XGROUP CREATE stream g 0".into(),
+        "XREADGROUP GROUP g c STREAMS stream >".into(),
+    ] {
+        assert_eq!(client.run(&line).error(), "");
+    }
+    let streams = |head: &str| repeated(&repeated(head, "stream", 5_000), "0", 5_000);
+    for (line, error) in [
+        (repeated("MGET", "string", 5_000), "OOM"),
+        (repeated("SORT list ALPHA", "GET #", 5_000), "OOM"),
+        (repeated("SORT list ALPHA STORE sorted", "GET #", 5_000), "OOM"),
+        (format!("SORT set BY {value}*"), "OOM"),
+        (streams("XREAD STREAMS"), "OOM"),
+        (streams("XREADGROUP GROUP g c STREAMS"), "OOM"),
+        (repeated("HMGET hash", "f", 5_000), "ERR repeated elements"),
+        (repeated("XCLAIM stream g c 0", "1-1", 5_000), "ERR repeated elements"),
+        (repeated("SUNION", "set", 50_000), "ERR repeated keys"),
+        (repeated("ZUNION 50000", "set", 50_000), "ERR repeated keys"),
+        ("HRANDFIELD hash -5000 WITHVALUES".into(), "ERR value is out of range"),
+        (repeated("COMMAND DOCS", "client", 100_000), "ERR too many command names"),
+        (repeated("COMMAND INFO", "client", 100_000), "ERR too many command names"),
+        (format!("XREADGROUP GROUP g {value} STREAMS stream >"), "ERR group or consumer name"),
+        (format!("SSCAN set 0 MATCH *[{value}]"), "ERR pattern is too long"),
+        (format!("KEYS *{value}"), "ERR pattern is too long"),
+        (format!("PSUBSCRIBE *{value}"), "ERR pattern is too long"),
+        (format!("CLIENT SETNAME {value}"), "ERR client name"),
+    ] {
+        assert_fails(&client.run(&line), error);
+    }
+    assert_eq!(client.run(&repeated("PFCOUNT", "sketch", 200_000)), client.run("PFCOUNT sketch"));
+    assert_eq!(client.run(&repeated("PFMERGE merged", "sketch", 200_000)), Reply::ok());
+    for (times, bits) in [(5_001, 5 * MIB), (5_000, 0)] {
+        assert_eq!(client.run(&repeated("BITOP XOR result", "string", times)), count(MIB));
+        assert_eq!(client.run("BITCOUNT result"), count(bits));
+    }
+    assert_eq!(client.run("EXISTS sorted"), Reply::Integer(0));
+    assert_bounded(&cluster.nodes[0]);
+}
+
+#[test]
+fn bitfield_touches_only_the_chunks_that_it_names() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    // The second field spans two chunks, and the last one lies beyond the end.
+    let reply = client
+        .run("BITFIELD k SET u8 0 7 SET u16 32760 258 SET u8 #500000000 9 GET u16 32760 GET u8 #500000001");
+    assert_eq!(reply, Reply::Array([0, 0, 0, 258, 0].map(Reply::Integer).into()));
+    assert_eq!(client.run("GETRANGE k 4095 4096"), Reply::bulk("\x01\x02"));
+    assert_eq!(client.run("GETRANGE k -1 -1"), Reply::bulk("\t"));
+    assert!(cluster.nodes[0].memory_peak() < 400 << 20);
+}
+
+#[test]
+fn sparse_strings_are_not_expanded_without_bound() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    let keys = numbers(0..20);
+    for key in keys.split_whitespace() {
+        assert_eq!(client.run(&format!("SETRANGE {key} {} x", 500 * MIB)), count(500 * MIB + 1));
+    }
+    for line in ["DUMP 0".into(), "COPY 0 d".into(), format!("BITOP OR d{keys}"), format!("MGET{keys}")] {
+        assert_fails(&client.run(&line), "OOM");
+    }
+    assert_eq!(client.run("DBSIZE"), count(20));
+    assert_bounded(&cluster.nodes[0]);
+}
+
+#[test]
+fn restore_rejects_payloads_that_expand_without_bound() {
+    let cluster = Cluster::start(1);
+    for (name_bytes, entries, error) in
+        [(500_000, 10_000, "ERR group or consumer name"), (1_000, 100_000, "ERR consumer name length")]
+    {
+        let consumers = vec![Consumer { name: vec![b'c'; name_bytes], seen_ms: 0, active_ms: None }];
+        let pending =
+            (1..=entries).map(|id| Pending { id, consumer: 0, delivered_ms: 0, count: 1 }).collect();
+        let groups = vec![Group { name: b"g".to_vec(), last_id: 0, read: None, consumers, pending }];
+        let dump = gyre_rdb::dump(&Value::Stream(Stream { groups, ..Stream::default() }));
+        assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), error);
+    }
+    // Each element takes one byte of the payload, and hundreds while it is written.
+    let dump = gyre_rdb::dump(&Value::List(vec![Vec::new(); 3_000_000]));
+    assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), "OOM");
+    assert_bounded(&cluster.nodes[0]);
+}
+
+#[test]
+fn a_transaction_over_the_budget_fails_as_a_whole() {
+    let cluster = Cluster::start(1);
+    let mut client = cluster.client(0);
+    assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), count(16 * MIB + 1));
+    for command in ["GET big", "COPY big copy{}"] {
+        let commands = (0..1_000).map(|index| command.replace("{}", &index.to_string()));
+        assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), "OOM");
+    }
+    for call in ["'set', 'k' .. i", "'publish', 'channel'"] {
+        let body = format!("local s = string.rep('x', 2^24) for i = 1, 100 do redis.pcall({call}, s) end");
+        assert_fails(&eval(&mut client, &format!("redis.call('set', 'marker', 1) {body}")), "OOM");
+    }
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
+    // Overwritten values and the replies that a script has received are not held.
+    let script = "for i = 1, 24 do redis.call('copy', 'big', 'copy', 'replace') end return 1";
+    assert_eq!(eval(&mut client, script), Reply::Integer(1));
+    assert_bounded(&cluster.nodes[0]);
+}
+
+#[test]
+fn a_transaction_over_a_limit_does_not_fail_the_rest_of_its_group_commit() {
+    let cluster = Cluster::start(1);
+    let long = "k".repeat(2_000);
+    let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
+    // The loop makes a script yield, so that others join its group.
+    let script =
+        "redis.call('incr', KEYS[1]) for i = 1, 300000 do end return redis.call('hset', ARGV[1], 'f', 'v')";
+    for (index, client) in clients.iter_mut().enumerate() {
+        let key = if index % 2 == 0 { format!("hash{index}") } else { long.clone() };
+        client.send_raw(&encode(&[b"EVAL", script.as_bytes(), b"1", b"counter", key.as_bytes()])).unwrap();
+    }
+    for pair in clients.chunks_mut(2) {
+        assert_eq!(pair[0].receive().unwrap(), Reply::Integer(1));
+        assert_fails(&pair[1].receive().unwrap(), KEY_TOO_LONG);
+    }
+    assert_eq!(cluster.client(0).run("GET counter"), Reply::bulk("8"));
+}
+
+#[test]
+fn unread_replies_and_uploads_share_one_budget() {
+    let http_port = ports::free();
+    let cluster = Cluster::start_with(1, &["--http-port", &http_port.to_string()]);
+    let mut client = cluster.client(0);
+    client.pipeline(&[format!("SETRANGE large {} x", 500 * MIB), format!("SETRANGE medium {} x", 130 * MIB)]);
+    let mut hogs = Vec::new();
+    for key in ["large", "medium"] {
+        let mut hog = TcpStream::connect(cluster.nodes[0].address()).unwrap();
+        hog.write_all(format!("GET {key}\r\n").repeat(1_000).as_bytes()).unwrap();
+        let mut first = [0];
+        hog.read_exact(&mut first).unwrap();
+        assert_eq!(&first, b"$");
+        hogs.push(hog);
+    }
+    // Less than 20 MiB are left.
+    assert_fails(&client.run("GET medium"), "OOM");
+    assert_eq!(client.run("SET small v"), Reply::ok());
+
+    let value = vec![b'v'; 24 * MIB];
+    let put = || {
+        let mut stream = TcpStream::connect(("127.0.0.1", http_port)).unwrap();
+        let head =
+            format!("PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", value.len());
+        // The node may reply and close before it has read everything.
+        let _ = stream.write_all(&[head.as_bytes(), &value].concat());
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).map(|()| String::from_utf8_lossy(&status[9..]).into_owned()).unwrap()
+    };
+    assert_eq!(put(), "503");
+    let mut sender = cluster.client(0);
+    let _ = sender.send_raw(&encode(&[b"SET", b"k", &value]));
+    assert_fails(&sender.receive().unwrap(), "OOM");
+    assert_eq!(client.run("EXISTS k"), Reply::Integer(0));
+
+    drop(hogs);
+    eventually("the budget is free again", || Some(put()).filter(|status| status == "204").ok_or(()));
+    assert_eq!(client.call(&[b"SET", b"k", &value]), Reply::ok());
+    assert_bounded(&cluster.nodes[0]);
+}
