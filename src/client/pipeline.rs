@@ -34,6 +34,9 @@ const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Replaces the reply of a read that does not fit in the budget.
 const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
                                less at once, retry later, or raise 'memory'";
+/// Replaces the reply of any other command. It is no `OOM` error, which would tell the client that nothing was written.
+const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
+                             has left for requests in progress";
 
 /// Messages of so many bytes are shared by all who get them; shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
@@ -281,11 +284,11 @@ impl Pipeline {
             write(&mut out, resp, render);
         }
         let reply_bytes = out.len() - before;
-        // The reply of a write is kept in any case: it may hold the only copy of what the command removed.
-        if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) && command.flags.has("readonly") {
+        if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) {
             out.truncate(before);
             out.shrink_to_fit();
-            Writer::new(&mut out, resp).error(REPLY_TOO_LARGE);
+            let error = if command.flags.has("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
+            Writer::new(&mut out, resp).error(error);
         }
         if index == 0 {
             *self.tail() = out;
@@ -389,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_whose_reply_exceeds_the_budget_fails_and_a_write_keeps_its_reply() {
+    fn a_reply_that_exceeds_the_budget_becomes_an_error_that_says_whether_the_command_was_executed() {
         let budget = MemoryBudget::new(REPLY_BYTES_MAX);
         let mut pipeline = Pipeline::starting_at(0, budget.reservation());
         let large = "x".repeat(REPLY_BYTES_MAX * 3 / 2);
@@ -397,7 +400,7 @@ mod tests {
         let write =
             pipeline.begin(Pending { command: lookup(b"lpop").unwrap(), ..pending(3, Access::Modify) });
         [first, second, write].into_iter().for_each(|sequence| answer(&mut pipeline, sequence, &large));
-        assert!(pipeline.out == format!("{large}-{REPLY_TOO_LARGE}\r\n{large}").as_bytes());
+        assert!(pipeline.out == format!("{large}-{REPLY_TOO_LARGE}\r\n-{REPLY_DROPPED}\r\n").as_bytes());
         assert!(budget.used_bytes() > 0);
         pipeline.out = Vec::new();
         pipeline.release();

@@ -425,7 +425,8 @@ async fn apart(members: &[Member], failure: Reply) -> Vec<Reply> {
     }
     let mut replies = Vec::new();
     for member in members {
-        let mut alone = vec![Member::new(&member.cx, &member.job)];
+        let mut alone =
+            vec![Member { killed: member.killed.clone(), ..Member::new(&member.cx, &member.job) }];
         let reply = Box::pin(together(&mut alone, |_| ())).await;
         // The reply is held until all members have run. It is final, so exhausting the budget only fails later members.
         let footprint = Footprint::default();

@@ -581,7 +581,7 @@ pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>,
             .is_some_and(|all| repeated_name_bytes(key.key, all.rows().count()) > PATCHED_FROM_BYTES)
     {
         return rows.each_row(key, |row| {
-            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Nobody }, row)
+            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Nobody }, row);
         });
     }
     let mut rows = rows.rows(key).peekable();

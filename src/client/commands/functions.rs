@@ -105,6 +105,7 @@ pub async fn list(cx: &Context, args: &Arguments) -> Answer {
             return Err(refusal(format!("ERR Unknown argument {}", shown(option))));
         }
     }
+    pattern.map_or(Ok(()), glob::check)?;
     let libraries = scripts::libraries(cx).await?;
     let is_listed =
         |library: &&Library| pattern.is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes()));

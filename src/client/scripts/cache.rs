@@ -139,7 +139,7 @@ mod tests {
     fn the_total_length_is_bounded() {
         let mut cache = ScriptCache::default();
         (0..5).for_each(|number| {
-            cache.insert(&script(number, PART_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0))
+            cache.insert(&script(number, PART_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0));
         });
         assert_eq!(cache.len(), 3);
     }

@@ -100,7 +100,7 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
     let mut tally = Tally::default();
     match libraries(&mut first) {
         Ok(libraries) => {
-            libraries.iter().try_for_each(|library| load_library(target, library, &mut tally))?
+            libraries.iter().try_for_each(|library| load_library(target, library, &mut tally))?;
         }
         Err(error) if error.code().is_some() => tally.fail(b"functions (FUNCTION LIST)", &error.to_string()),
         Err(error) => return Err(failed(error)),
