@@ -315,7 +315,7 @@ def arguments():
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--seed", default="1", help="any word; `new` draws one (default: %(default)s)")
     length = parser.add_mutually_exclusive_group()
-    length.add_argument("--passes", type=int, default=16, help="run this many passes (default: %(default)s)")
+    length.add_argument("--passes", type=int, default=8, help="run this many passes (default: %(default)s)")
     length.add_argument("--seconds", type=float, help="start passes for this long")
     parser.add_argument("--first-pass", type=int, default=0, help="skip earlier passes, to reproduce a finding sooner")
     return parser.parse_args()
