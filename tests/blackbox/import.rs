@@ -144,6 +144,27 @@ fn a_key_is_named_and_left_out_if_one_of_its_commands_cannot_be_replayed() {
 }
 
 #[test]
+fn keys_that_are_derived_from_a_left_out_key_are_left_out_too() {
+    let cluster = Cluster::start(1);
+    let lines = [
+        "SADD bad 1",
+        "NO.SUCH bad 2",
+        "SADD good 3",
+        "SUNIONSTORE union good bad",
+        "COPY union copy DB 1",
+        "RENAME bad renamed",
+        "SET last v",
+        "DEL bad last",
+    ];
+    let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
+    assert!(text.contains("key copy of database 1") && text.contains("key renamed of database 0"), "{text}");
+    let mut client = cluster.client(0);
+    assert_eq!(client.run("KEYS *").array(), [Reply::bulk("good")]);
+    client.run("SELECT 1");
+    assert_eq!(client.run("KEYS *").array(), []);
+}
+
+#[test]
 fn an_interrupted_import_says_so_and_leaves_no_half_replayed_log() {
     let cluster = Cluster::start(1);
     let (node, temporary) = (&cluster.nodes[0], tempfile::tempdir().unwrap());

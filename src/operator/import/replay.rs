@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::io::BufRead;
 use std::path::Path;
 
+use gyre_protocol::{Args, OwnedArgs};
 use gyre_rdb::{Commands, Error};
 use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 
@@ -17,6 +18,7 @@ use super::server::{self, Expiries};
 use super::sink::{self, Sink, is_about_key};
 use super::staging::Staging;
 use super::{ImportError, Tally, bar};
+use crate::client::table::{self, Command};
 use crate::operator::status::Target;
 
 /// A thousand years.
@@ -42,8 +44,8 @@ pub(super) struct Replay {
     db: u64,
     /// Commands that were not sent yet, encoded.
     packed: Vec<u8>,
-    /// The database of each of them, and its words up to the key that it changes.
-    pending: Vec<(u64, Words)>,
+    /// The same commands, each with its database.
+    pending: Vec<(u64, OwnedArgs)>,
 }
 
 impl Replay {
@@ -101,9 +103,7 @@ impl Replay {
         }
         postpone_deadline(&mut words);
         Cmd::new().arg(&words).write_packed_command(&mut self.packed);
-        let has_subcommand = words.first().is_some_and(|name| is(name, "xgroup") || is(name, "bitop"));
-        words.truncate(if has_subcommand { 3 } else { 2 });
-        self.pending.push((self.db, words));
+        self.pending.push((self.db, words.iter().collect()));
         let is_full = self.pending.len() >= BATCH_COMMANDS || self.packed.len() >= BATCH_BYTES;
         if is_full { self.flush(tally) } else { Ok(()) }
     }
@@ -114,23 +114,38 @@ impl Replay {
         }
         let replies = self.connection.req_packed_commands(&self.packed, 0, self.pending.len());
         self.packed.clear();
-        for ((db, mut words), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
-            let Value::ServerError(error) = reply else {
-                tally.commands += 1;
-                continue;
+        for ((db, command), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
+            let args = command.args();
+            let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
+            let (mut why, is_wrong) = match reply {
+                // After a rejected SELECT the following commands would change another database.
+                Value::ServerError(error) if !is_about_key(&error) || is(args.arg(0), "select") => {
+                    return Err(ImportError::staging(format!(
+                        "{}: {error}",
+                        String::from_utf8_lossy(&label())
+                    )));
+                }
+                _ if reads_any(db, args, &tally.incomplete) => {
+                    ("it reads a key that is left out".into(), true)
+                }
+                Value::ServerError(error) => (sink::text(&error), !fails_in_redis_too(&error)),
+                _ => {
+                    tally.commands += 1;
+                    continue;
+                }
             };
-            let command = words.join(&b' ');
-            // After a rejected SELECT the following commands would change another database.
-            if !is_about_key(&error) || words.first().is_some_and(|name| is(name, "select")) {
-                return Err(ImportError::staging(format!("{}: {error}", String::from_utf8_lossy(&command))));
+            for (db, key) in written_keys(db, args).into_iter().filter(|_| is_wrong) {
+                why += &match key == args.arg(1) {
+                    true => format!("; this key of database {db} is left out"),
+                    false => format!("; key {} of database {db} is left out", key.escape_ascii()),
+                };
+                tally.incomplete.insert((db, key.to_vec()));
             }
-            let mut why = sink::text(&error);
-            let has_key = words.len() > 1 && words.first().is_some_and(|name| !is(name, "function"));
-            if has_key && !fails_in_redis_too(&error) {
-                tally.incomplete.extend(words.pop().map(|key| (db, key)));
-                why += &format!("; this key of database {db} is left out");
+            if is_wrong && table::named(args).is_some_and(Command::runs_script) {
+                why +=
+                    "; keys that the script writes without declaring them are imported without its changes";
             }
-            tally.fail(&command, &why);
+            tally.fail(&label(), &why);
         }
         Ok(())
     }
@@ -153,8 +168,10 @@ impl Replay {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // A deadline that came from a relative TTL was not postponed.
-                key.expiry_ms = key.expiry_ms.map(|at| at.checked_sub(POSTPONEMENT_MS).unwrap_or(at));
+                // A deadline that came from a relative TTL was not postponed, and the latest one could not be.
+                let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
+                key.expiry_ms =
+                    key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
                 key.put(db, &mut sink)
             })?;
         }
@@ -167,6 +184,30 @@ impl Replay {
 /// The deadline that the staging node gets in place of `at_ms`.
 pub(super) fn postponed(at_ms: u64) -> u64 {
     at_ms.saturating_add(POSTPONEMENT_MS).min(DEADLINE_MS_MAX)
+}
+
+/// The databases and names of the keys that the command `args` may change in database `db`.
+fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
+    // Of an unknown command, assume what holds for most: its first argument is its key.
+    let Some(command) = table::named(args) else { return Vec::from_iter(args.get(1).map(|key| (db, key))) };
+    let keys = command.keys(args).filter(|(_, flags)| !flags.has("RO") || command.name == "xreadgroup");
+    let keys = keys.map(|(index, _)| args.arg(index));
+    match command.name {
+        "move" => vec![(db, args.arg(1)), (number(args.arg(2)).unwrap_or(db), args.arg(1))],
+        "copy" => {
+            let other = args.from(3).iter().skip_while(|word| !is(word, "db")).nth(1);
+            vec![(other.and_then(number).unwrap_or(db), args.arg(2))]
+        }
+        _ => keys.map(|key| (db, key)).collect(),
+    }
+}
+
+/// Whether the command `args` can carry data from one of the `incomplete` keys to another key.
+fn reads_any(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
+    let is_incomplete = |db: u64, key: &[u8]| incomplete.contains(&(db, key.to_vec()));
+    let Some(command) = table::named(args).filter(|_| !incomplete.is_empty()) else { return false };
+    command.keys(args).any(|(index, flags)| flags.has("access") && is_incomplete(db, args.arg(index)))
+        && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
 
 /// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value is still right.
