@@ -67,7 +67,7 @@ pub struct Node {
     pub clients: AtomicUsize,
     /// Whether it has been read, since the node started, who may do what.
     pub has_users: AtomicBool,
-    /// Whether the ACL users deny anything to a client without credentials.
+    /// Whether the ACL users deny anything to a client without credentials. True while they are unknown.
     pub restricts_anonymous: AtomicBool,
     /// Held by each connection whose client keeps copies of what it reads.
     pub trackers: Arc<()>,
@@ -154,7 +154,7 @@ impl Node {
             peers: PeerTable::new(id, mailboxes.len()),
             clients: AtomicUsize::new(0),
             has_users: AtomicBool::new(false),
-            restricts_anonymous: AtomicBool::new(false),
+            restricts_anonymous: AtomicBool::new(true),
             trackers: Arc::default(),
             locks: KeyLocks::default(),
             waits: Waits::default(),

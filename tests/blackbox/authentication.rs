@@ -79,13 +79,17 @@ fn without_a_cluster_secret_peers_must_know_requirepass() {
 }
 
 #[test]
-fn without_any_secret_a_peer_of_another_unix_user_is_rejected_once_clients_are_restricted() {
+fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("only root can start a process of another user: nothing to test");
         return;
     }
-    let cluster = Cluster::start(1);
+    let mut cluster = Cluster::start(1);
     lock_down(&mut cluster.client(0));
+    // A second node, which waits for a seed that does not exist and so never learns the users.
+    let home = tempfile::tempdir().unwrap();
+    cluster.nodes.push(Node::new(home.path(), "new"));
+    cluster.nodes[1].start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
     const NOBODY: u32 = 65_534;
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(dir.path(), Some(NOBODY), None).unwrap();
@@ -109,7 +113,9 @@ fn without_any_secret_a_peer_of_another_unix_user_is_rejected_once_clients_are_r
         .args(["--bind", "127.0.0.1", "--http-port", "0", "--memory", "64mb"])
         .stderr(std::process::Stdio::null());
     let mut stranger = command.spawn().unwrap();
-    let rejected = std::panic::catch_unwind(|| cluster.nodes[0].wait_for_log("runs as another Unix user"));
+    let rejected = std::panic::catch_unwind(|| {
+        cluster.nodes.iter().for_each(|node| node.wait_for_log("runs as another Unix user"))
+    });
     stranger.kill().unwrap();
     stranger.wait().unwrap();
     rejected.unwrap();

@@ -49,7 +49,7 @@ pub(super) enum GreetError {
     OldCopy,
     /// The peer has proven nothing, and could bypass the ACL users.
     #[error(
-        "the peer runs as another Unix user and has proven no secret, while ACL users restrict clients: set the same \
+        "the peer runs as another Unix user and has proven no secret: set the same \
          cluster-secret on all nodes"
     )]
     OtherUser,

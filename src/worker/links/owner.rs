@@ -2,7 +2,7 @@
 //!
 //! Without a shared secret the peer port is bound to loopback, but any local process can reach it. A process of the
 //! node's own user gains nothing by that, because it can read the data directory. Processes of other users are
-//! rejected once the ACL users restrict clients.
+//! rejected unless the node knows that clients without credentials may do everything.
 
 use std::net::SocketAddr;
 
