@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::{HotKey, Wanted};
 use gyre_cluster::level::Level;
@@ -46,9 +45,6 @@ pub struct Immediate<'a> {
     pub client: &'a ClientEntry,
     pub now: Now,
 }
-
-/// How often WAIT looks at what has been acknowledged.
-const ACKNOWLEDGEMENT_POLL: Duration = Duration::from_millis(2);
 
 /// The surroundings of one executing command.
 pub struct Context {
@@ -545,34 +541,6 @@ impl Context {
         let present = self.connections.get(self.place)?;
         let is_own = present.session.borrow().settings.id == self.client;
         is_own.then_some(present)
-    }
-
-    /// How many replicas have acknowledged every write of this connection, as soon as that are `wanted`, or after
-    /// `within`. Waits no longer than answers to its writes can come; without a write all live replicas count.
-    pub async fn acknowledged(&self, wanted: usize, within: Option<Duration>) -> usize {
-        let answers_end =
-            Duration::from_millis(self.node().config.load().request_timeout_ms.saturating_mul(2));
-        let deadline = Instant::now() + within.unwrap_or(answers_end).min(answers_end);
-        let own = self.connection();
-        let mut blocked = None;
-        loop {
-            let count = own.as_ref().and_then(|own| {
-                self.worker.step(|turn| own.session.borrow().acknowledgements.count(turn.core))
-            });
-            let acked = count.unwrap_or_else(|| self.live_replicas());
-            if acked >= wanted || Instant::now() >= deadline {
-                return acked;
-            }
-            blocked.get_or_insert_with(|| self.shared().block());
-            tokio::time::sleep(ACKNOWLEDGEMENT_POLL).await;
-        }
-    }
-
-    /// How many replicas a key has now, at most.
-    fn live_replicas(&self) -> usize {
-        let ring = self.node().ring();
-        let live = ring.members().iter().filter(|id| self.node().peers.is_up(**id)).count();
-        live.min(ring.replicas_per_slot())
     }
 
     /// Syncs this node's write-ahead log. Answers whether the disk took it.

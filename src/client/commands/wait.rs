@@ -1,18 +1,21 @@
 //! `WAIT` and `WAITAOF`: on how many replicas this connection's writes are.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gyre_protocol::{Reply, integer};
 use gyre_storage::FsyncPolicy;
 
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
 
+/// How often WAIT checks what has been acknowledged.
+const ACKNOWLEDGEMENT_POLL: Duration = Duration::from_millis(2);
+
 /// `WAIT replicas milliseconds`: waits until so many replicas have every write of this connection, and answers how
 /// many have. The node itself counts where it is a replica; Redis leaves its primary out.
 pub async fn wait(cx: &Context, args: &Arguments) -> Answer {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let within = timeout(args.get(2))?;
-    let acked = cx.acknowledged(usize::try_from(wanted).unwrap_or(0), within).await;
+    let acked = acknowledged(cx, usize::try_from(wanted).unwrap_or(0), within).await;
     Ok(Reply::count(acked))
 }
 
@@ -29,7 +32,7 @@ pub async fn waitaof(cx: &Context, args: &Arguments) -> Answer {
         .ok_or(CommandError::text("ERR value is out of range, must be positive"))?;
     let within = timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
-        FsyncPolicy::Always => cx.acknowledged(wanted.saturating_add(1), within).await.saturating_sub(1),
+        FsyncPolicy::Always => acknowledged(cx, wanted.saturating_add(1), within).await.saturating_sub(1),
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
     let synced = local == 1 && cx.sync().await;
@@ -41,6 +44,33 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let millis = integer(text).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
+}
+
+/// How many replicas have acknowledged every write of this connection, as soon as that are `wanted`, or after
+/// `within`. Waits no longer than answers to its writes can come; without a write all live replicas count.
+async fn acknowledged(cx: &Context, wanted: usize, within: Option<Duration>) -> usize {
+    let answers_end = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
+    let deadline = Instant::now() + within.unwrap_or(answers_end).min(answers_end);
+    let own = cx.connection();
+    let mut blocked = None;
+    loop {
+        let count = own
+            .as_ref()
+            .and_then(|own| cx.worker().step(|turn| own.session.borrow().acknowledgements.count(turn.core)));
+        let acked = count.unwrap_or_else(|| live_replicas(cx));
+        if acked >= wanted || Instant::now() >= deadline {
+            return acked;
+        }
+        blocked.get_or_insert_with(|| cx.shared().block());
+        tokio::time::sleep(ACKNOWLEDGEMENT_POLL).await;
+    }
+}
+
+/// How many replicas a key has now, at most.
+fn live_replicas(cx: &Context) -> usize {
+    let ring = cx.node().ring();
+    let live = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();
+    live.min(ring.replicas_per_slot())
 }
 
 #[cfg(test)]
