@@ -65,14 +65,19 @@ impl SessionSettings {
     /// read, so it requires permission to read the key and to select its database.
     pub fn may_receive(&self, outdated: &Outdated) -> bool {
         let (Some(key), Some(db)) = (&outdated.key, outdated.broadcast_db) else { return true };
-        if self.standing == Standing::Unrestricted {
-            return true;
-        }
-        let may_select = || {
-            let request: Arguments = ["select", &db.to_string()].into_iter().collect();
-            table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
-        };
-        self.user.may_read_key(key) && (db == self.db || may_select())
+        self.standing == Standing::Unrestricted
+            || self.user.may_read_key(key) && (db == self.db || self.may_select(db))
+    }
+
+    fn may_select(&self, db: u8) -> bool {
+        let request: Arguments = ["select", &db.to_string()].into_iter().collect();
+        table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
+    }
+
+    /// Whether the user may still use the selected database. As in Redis, a user that logs in after SELECT inherits
+    /// the database.
+    fn may_use_database(&self) -> bool {
+        self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
     }
 }
 
@@ -105,8 +110,8 @@ impl Session {
     }
 
     /// Applies the current users. Returns `false` if the connection must close: its user was deleted, or may no longer
-    /// receive what the connection has subscribed to.
-    pub(super) fn renew_user(&mut self, config: &Config, listens: impl Fn(Kind) -> Vec<Arc<[u8]>>) -> bool {
+    /// use its database or its subscriptions.
+    pub(super) fn renew_user(&mut self, config: &Config) -> bool {
         let (users, settings) = (&self.connections.shared.users, &mut self.settings);
         if settings.standing == Standing::LoggedOut {
             settings.log_in_anonymously(users, config);
@@ -117,8 +122,15 @@ impl Session {
             return false;
         }
         self.entry.note_settings(settings);
-        let user = &settings.user;
-        let may_listen = |kind| listens(kind).iter().all(|name| user.may_listen(name, kind == Kind::Pattern));
-        !settings.is_subscriber() || [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().all(may_listen)
+        self.settings.may_use_database() && self.may_keep_subscriptions()
+    }
+
+    /// Whether the user may receive everything that the connection has subscribed to.
+    pub(super) fn may_keep_subscriptions(&self) -> bool {
+        let Some(reader) = self.entry.reader().filter(|_| self.settings.is_subscriber()) else { return true };
+        [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().all(|kind| {
+            let names = self.connections.shared.channels.lock().names_of(reader, kind);
+            names.iter().all(|name| self.settings.user.may_listen(name, kind == Kind::Pattern))
+        })
     }
 }

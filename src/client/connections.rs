@@ -236,9 +236,7 @@ impl Clients for Connections {
     fn users_changed(&self, worker: &Rc<Worker>) {
         for connection in self.all() {
             let session = &mut *connection.session.borrow_mut();
-            let reader = tracking::reader_of(worker.index, connection.index, session.settings.id);
-            let listens = |kind| self.shared.channels.lock().names_of(reader, kind);
-            if session.renew_user(&worker.config(), listens) {
+            if session.renew_user(&worker.config()) {
                 continue;
             }
             if session.pipeline.waiting() > 0

@@ -421,7 +421,7 @@ impl Session {
             // It was said of this command.
             tracking.caching = None;
         }
-        let was_subscriber = self.settings.is_subscriber();
+        let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = Immediate {
             settings: &mut self.settings,
             node: turn.node,
@@ -454,7 +454,8 @@ impl Session {
             ReplyMode::Skip => self.settings.reply_mode = ReplyMode::On,
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
-        self.ended |= self.settings.close_after_reply;
+        self.ended |= self.settings.close_after_reply
+            || self.settings.user.id != earlier_user && !self.may_keep_subscriptions();
         Taken::Yes
     }
 

@@ -7,7 +7,7 @@ pub use gyre_cluster::message::Levels;
 use gyre_protocol::{Args, Resp};
 
 use crate::client::access::Standing;
-use crate::client::acl::User;
+use crate::client::acl::{User, UserId};
 use crate::client::commands::Arguments;
 use crate::client::table::{Command, EXEC_REFUSED};
 use crate::client::tracking::Tracking;
@@ -57,6 +57,8 @@ pub struct SessionSettings {
     /// `CLIENT ID`: unique on this node, increasing.
     pub id: u64,
     pub db: u8,
+    /// The user that sent the last SELECT.
+    pub selected_by: Option<UserId>,
     /// RESP2 until `HELLO 3`.
     pub resp: Resp,
     /// Whether it has to be looked at what the connection sends.
@@ -99,6 +101,7 @@ impl SessionSettings {
         SessionSettings {
             id,
             db: 0,
+            selected_by: None,
             resp: Resp::Two,
             standing: Standing::LoggedOut,
             user: User::default_user(),

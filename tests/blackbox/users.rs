@@ -172,3 +172,25 @@ fn broadcast_tracking_names_only_keys_that_the_user_may_read() {
     let invalidation = Reply::Push(vec![Reply::bulk("invalidate"), Reply::Array(vec![Reply::bulk("app:1")])]);
     assert_eq!(app.receive().unwrap(), invalidation);
 }
+
+#[test]
+fn a_connection_closes_when_its_user_may_not_use_its_database_or_its_channel() {
+    let cluster = Cluster::start(1);
+    let mut admin = cluster.client(0);
+    admin.run("ACL SETUSER app on >p ~* +@all");
+    let [mut kept, mut blocked] = [1, 2].map(|db| {
+        let mut client = logged_in(&cluster, "p").remove(0);
+        assert_eq!(client.run(&format!("SELECT {db}")), Reply::ok());
+        client
+    });
+    blocked.send_raw(b"BLPOP q 0\r\n").unwrap();
+    eventually_equals("it blocks", &"1".to_string(), || admin.info("clients", "blocked_clients"));
+    assert_eq!(admin.run("ACL SETUSER app -select +select|1"), Reply::ok());
+    assert!(blocked.receive().is_err());
+    assert_eq!(kept.run("GET k"), Reply::Null);
+
+    admin.run("HELLO 3");
+    admin.run("SUBSCRIBE news");
+    assert_eq!(admin.run("AUTH app p"), Reply::ok());
+    assert!(admin.receive().is_err());
+}

@@ -121,6 +121,8 @@ impl Selector {
             }
             [b'%', rest @ ..] => self.add_keys(KeyPattern::parse(rest)?)?,
             [b'&', channel @ ..] => self.add_channels(channel)?,
+            // The stored form separates rules by whitespace, so `+select|1 +@all` would become two rules.
+            [b'+' | b'-', name @ ..] if has_spaces(name) => return Err(RuleError::Syntax),
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
                 self.permit(&name, *sign == b'+')?;

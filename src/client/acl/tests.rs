@@ -253,3 +253,13 @@ fn a_user_keeps_its_id_until_it_is_created_again() {
     assert_ne!(User::create(b"u").id, first.id);
     assert_eq!(User::create(DEFAULT).id, User::default_user().id);
 }
+
+#[test]
+fn no_rule_can_contain_another() {
+    for start in ["+select|1", "-get", "+@read", "~a", "%R~a", "&a"] {
+        for separator in [" ", "\n"] {
+            let rule = format!("{start}{separator}+@all");
+            assert!(User::new(b"u").apply_all([rule.as_bytes()]).is_err(), "{rule:?}");
+        }
+    }
+}

@@ -55,6 +55,7 @@ pub fn quit(settings: &mut SessionSettings) -> Reply {
 /// `SELECT index`.
 pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -> Answer {
     settings.db = parse_database(args.arg(1), config.databases)?;
+    settings.selected_by = Some(settings.user.id);
     Ok(Reply::Ok)
 }
 
