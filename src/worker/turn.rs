@@ -116,11 +116,13 @@ impl Worker {
                 std::mem::take(&mut shell.horizons),
             )
         };
-        let (reads, reads_for_later) =
+        let (mut reads, reads_for_later) =
             reads.into_iter().partition::<Vec<_>, _>(|read| self.has_room_back(read.ticket));
         for read in reads_for_later {
             tokio::task::spawn_local(read_when_there_is_room(Rc::clone(self), read));
         }
+        // Adjacent reads of one key share a record.
+        reads.sort_by_key(|read| read.key.key().hash64());
         // To wake a thread costs more than a read does if the system has the file in memory. If it has not, reads wait side by side.
         let quick = usize::try_from(READS_TOGETHER_FOR.as_micros() / self.read_took.get().as_micros().max(1));
         let together = reads.len().div_ceil(DISK_THREADS_MAX).max(quick.unwrap_or(1));
@@ -208,14 +210,24 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     while reads.len() > 0 {
         let store = Arc::clone(&worker.node().store);
         let (found, took, rest) = blocking(move || {
-            let (begun, mut found, mut bytes) = (Instant::now(), Vec::with_capacity(reads.len()), 0);
-            while bytes < READ_BATCH_BYTES_MAX
-                && let Some(read) = reads.next()
-            {
-                let record =
-                    noted(store.read_ready(read.key.key(), !wants_versions(read.ticket)), "read from disk");
-                bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
-                found.push((read, record));
+            let (begun, mut bytes) = (Instant::now(), 0);
+            let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
+            while let Some(read) = reads.as_slice().first() {
+                let is_same = |earlier: &DiskRead| {
+                    earlier.key.key() == read.key.key()
+                        && wants_versions(earlier.ticket) == wants_versions(read.ticket)
+                };
+                let record = match found.last() {
+                    Some((earlier, record)) if is_same(earlier) => record.clone(),
+                    _ if bytes >= READ_BATCH_BYTES_MAX => break,
+                    _ => {
+                        let record = store.read_ready(read.key.key(), !wants_versions(read.ticket));
+                        let record = noted(record, "read from disk");
+                        bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
+                        record
+                    }
+                };
+                found.extend(reads.next().map(|read| (read, record)));
             }
             (found, begun.elapsed(), reads)
         })
