@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use gyre_cluster::channels::Kind;
@@ -35,6 +35,8 @@ const TRIED_FOR: Duration = Duration::from_secs(2);
 const TRIES_MIN: usize = 4;
 /// After so many it is done together with others that hold each other up.
 const TRIES_ALONE: usize = 1;
+/// A transaction yields to the event loop at this interval.
+const SLICE: Duration = Duration::from_millis(5);
 /// No more jobs are done together.
 const MEMBERS_MAX: usize = 256;
 
@@ -61,6 +63,8 @@ pub struct Transaction {
     aborted_by: RefCell<Option<CommandError>>,
     /// The memory of its read set, write set, replies and messages.
     pub footprint: Footprint,
+    /// When it began, or last yielded.
+    slice_started: Cell<Instant>,
     posts: RefCell<Vec<Post>>,
     /// That of the job that is running.
     changed: RefCell<Option<Changed>>,
@@ -84,13 +88,23 @@ impl Transaction {
             failure: Cell::new(None),
             aborted_by: RefCell::default(),
             footprint: Footprint::default(),
+            slice_started: Cell::new(Instant::now()),
             posts: RefCell::default(),
             changed: RefCell::default(),
         }
     }
 
+    /// Lets the worker serve other clients, if this transaction has run for a [`SLICE`].
+    pub async fn yield_if_due(&self) {
+        if self.slice_started.get().elapsed() >= SLICE {
+            tokio::task::yield_now().await;
+            self.slice_started.set(Instant::now());
+        }
+    }
+
     /// What it sees of `key`.
     pub async fn read(&self, cx: &Context, key: KeyRef<'_>) -> Outcome {
+        self.yield_if_due().await;
         if !self.has_at_hand(cx, key)
             && let Err(failure) = self.fetch(cx, key).await
         {
@@ -161,6 +175,7 @@ impl Transaction {
 
     /// Changes `key`, as it sees it.
     pub async fn modify(&self, cx: &Context, key: KeyRef<'_>, modify: &Modify<'_>) -> Outcome {
+        self.yield_if_due().await;
         if !self.has_at_hand(cx, key)
             && let Err(failure) = self.fetch(cx, key).await
         {

@@ -95,6 +95,13 @@ async fn write_as(
     let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
         None => return Ok(Transfer::NoSource),
+        // Checked before the source is copied, which may be large.
+        Some(_)
+            if condition == SetCondition::Nx
+                && cx.look(to.0, to.1).await.is_some_and(|to| to.is_live(now)) =>
+        {
+            false
+        }
         Some(View::Elements(kind)) => {
             let is_new = condition == SetCondition::Nx;
             elements::replace(cx, to, is_new, expiry, elements::contents(record, kind)).await?
