@@ -11,10 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
+use bytes::Bytes;
 use gyre_storage::{Change, Hlc, KeyRef, Record, UnixMillis, Version};
 
 /// How old a copy may be unless an operator says otherwise.
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
+/// Changes that would cause more invalidations at once invalidate everything instead.
+const INVALIDATIONS_MAX: usize = 1 << 20;
 /// Newer than anything.
 pub const UNKNOWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
@@ -27,7 +30,7 @@ pub struct Reader(pub u128);
 pub struct Outdated {
     pub reader: Reader,
     /// The name of the key; `None`: all that it keeps.
-    pub key: Option<Vec<u8>>,
+    pub key: Option<Bytes>,
     /// The database of the key, if the reader is notified because of a prefix (`BCAST`) and may never have read it.
     pub broadcast_db: Option<u8>,
 }
@@ -35,7 +38,7 @@ pub struct Outdated {
 impl Outdated {
     /// `reader` has read `key`, and must discard its value.
     pub fn key(reader: Reader, key: Vec<u8>) -> Outdated {
-        Outdated { reader, key: Some(key), broadcast_db: None }
+        Outdated { reader, key: Some(key.into()), broadcast_db: None }
     }
 
     /// `reader` must discard all cached values.
@@ -146,10 +149,8 @@ impl Copies {
     pub fn hear(&mut self, heard: &Heard, now: UnixMillis) -> Vec<Outdated> {
         self.is_informed = heard.is_informed;
         let Some(changes) = &heard.changes else { return self.outdate_all() };
-        let mut outdated = Vec::new();
-        for Change { db, key, version } in changes {
-            outdated.extend(self.changed(KeyRef::new(*db, key), *version));
-        }
+        let changes = changes.iter().map(|Change { db, key, version }| (KeyRef::new(*db, key), *version));
+        let mut outdated = self.changed_many(changes);
         if !self.is_informed {
             // Nobody knows what these have read meanwhile.
             outdated.extend(self.prefixes.keys().map(|&reader| Outdated::all(reader)));
@@ -158,6 +159,24 @@ impl Copies {
             && at <= now
         {
             outdated.extend(self.hold((key_hash, reader), None));
+        }
+        outdated
+    }
+
+    /// As [`Copies::changed`] for each of `changes`, with a bound on the length of the result.
+    pub fn changed_many<'a>(
+        &mut self,
+        changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
+    ) -> Vec<Outdated> {
+        let mut outdated = Vec::new();
+        for (key, version) in changes {
+            outdated.extend(self.changed(key, version));
+            if outdated.len() > INVALIDATIONS_MAX {
+                let earlier = outdated.iter().map(|earlier| earlier.reader);
+                let readers: BTreeSet<Reader> =
+                    self.outdate_all().iter().map(|all| all.reader).chain(earlier).collect();
+                return readers.into_iter().map(Outdated::all).collect();
+            }
         }
         outdated
     }
@@ -176,9 +195,11 @@ impl Copies {
             }
         }
         let mut outdated: Vec<Outdated> = old.into_iter().filter_map(|id| self.hold(id, None)).collect();
+        let mut shared_name = None;
         for (&reader, prefixes) in &self.prefixes {
             if prefixes.iter().any(|prefix| key.key.starts_with(prefix)) {
-                outdated.push(Outdated { reader, key: Some(key.key.to_vec()), broadcast_db: Some(key.db) });
+                let name = shared_name.get_or_insert_with(|| Bytes::copy_from_slice(key.key));
+                outdated.push(Outdated { reader, key: Some(name.clone()), broadcast_db: Some(key.db) });
             }
         }
         outdated
@@ -312,6 +333,14 @@ mod tests {
         assert_eq!(copies.changed(KEY, version(6)), []);
         let in_doubt = Heard { changes: Some(vec![]), is_informed: false };
         assert_eq!(copies.hear(&in_doubt, NOW), [Outdated::all(Reader(2))]);
+    }
+
+    #[test]
+    fn too_many_invalidations_become_one_for_each_reader() {
+        let copies = &mut informed();
+        (0..1_024).for_each(|reader| copies.listen(Reader(reader), vec![Vec::new()]));
+        let outdated = copies.changed_many(std::iter::repeat_n((KEY, version(5)), 2_000));
+        assert_eq!(outdated, Vec::from_iter((0..1_024).map(Reader).map(Outdated::all)));
     }
 
     #[test]

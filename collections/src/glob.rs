@@ -11,8 +11,14 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 /// # Errors
 /// That part of the pattern is too long.
 pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
-    let prefix = pattern.iter().take_while(|byte| !matches!(byte, b'*' | b'[')).count();
-    if pattern.len() - prefix > WILDCARD_PART_BYTES_MAX {
+    let mut rest = pattern;
+    loop {
+        rest = match rest {
+            [] | [b'*' | b'[', ..] => break,
+            [b'\\', _, after @ ..] | [_, after @ ..] => after,
+        };
+    }
+    if rest.len() > WILDCARD_PART_BYTES_MAX {
         return Err(Refusal::text(
             "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
         ));

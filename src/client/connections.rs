@@ -153,6 +153,22 @@ impl Connections {
         }
     }
 
+    /// Sends the invalidations that were just written for `connection`, or closes it if they exceed the memory budget.
+    /// They can neither wait nor be dropped, and a client discards its cache when its connection closes.
+    fn send_invalidations(&self, connection: &Connection, session: &mut Session) {
+        if session.pipeline.is_over_budget() {
+            tracing::warn!(
+                client = session.settings.id,
+                "closing: unread invalidations exceed the memory budget"
+            );
+            self.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
+            connection.close();
+            session.pipeline.discard_output();
+        } else {
+            self.mark_dirty(connection);
+        }
+    }
+
     fn try_accept(self: &Rc<Self>, worker: &Rc<Worker>, stream: Moving) -> std::io::Result<()> {
         let stream = stream.arrive()?;
         let (address, local_address) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
@@ -295,7 +311,7 @@ impl Clients for Connections {
                 Some(Tracking { redirect: Some(to), .. }) => redirected.push((to.reader, keys)),
                 Some(_) => {
                     session.tell_outdated(&keys);
-                    self.mark_dirty(&connection);
+                    self.send_invalidations(&connection, session);
                 }
             }
         }
@@ -305,8 +321,9 @@ impl Clients for Connections {
 
     fn outdate_for_other(&self, worker: &Rc<Worker>, reader: Reader, outdated: &[Outdated]) -> bool {
         let Some(connection) = self.of(reader) else { return false };
-        connection.session.borrow_mut().tell_for_other(outdated);
-        self.mark_dirty(&connection);
+        let session = &mut *connection.session.borrow_mut();
+        session.tell_for_other(outdated);
+        self.send_invalidations(&connection, session);
         worker.turn_due();
         true
     }

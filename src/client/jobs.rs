@@ -176,7 +176,7 @@ impl Job {
         };
         if let Some(changed) = self.changed.as_deref().map(RefCell::take) {
             let keys = changed.iter().map(|(db, key)| KeyRef::new(*db, key));
-            cx.tell(|copies| keys.flat_map(|key| copies.changed(key, UNKNOWN)).collect()).await;
+            cx.tell(|copies| copies.changed_many(keys.map(|key| (key, UNKNOWN)))).await;
         }
         reply
     }
@@ -243,10 +243,11 @@ impl Job {
                 (Err(denial), _) if self.is_exec => no_longer_allowed(denial.denied),
                 (Err(denial), _) => denial.into_error().into(),
             });
-            if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last())
-                && let Err(error) = transaction.footprint.add_value(cx, reply.memory_bytes())
-            {
-                return error.into();
+            if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last()) {
+                if let Err(error) = transaction.footprint.add_value(cx, reply.memory_bytes()) {
+                    return error.into();
+                }
+                transaction.yield_if_due().await;
             }
         }
         if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }

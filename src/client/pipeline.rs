@@ -29,7 +29,9 @@ const EXPECTED_BYTES_DISK: usize = 256 << 10;
 /// What the first replies of a connection are expected to be.
 const EXPECTED_BYTES_START: usize = 1 << 20;
 
-/// Replies at least this long draw on the node's memory budget, for what the connection holds beyond [`REPLY_BYTES_MAX`].
+/// A connection holds this much output without drawing on the node's memory budget, and draws the rest in steps of this size.
+const UNCOUNTED_OUTPUT_BYTES: usize = 128 << 10;
+/// A reply at least this long is dropped if it does not fit in the budget. Shorter ones only keep further commands waiting.
 const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Replaces the reply of a read that does not fit in the budget.
 const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
@@ -38,6 +40,8 @@ const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has
 const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
                              has left for requests in progress";
 
+/// Nothing is appended to an output buffer of this size.
+const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Messages of so many bytes are shared by all who get them; shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// So much of a long string is put before the socket at a time.
@@ -122,6 +126,8 @@ pub struct Pipeline {
     expected_bytes: usize,
     /// The part of the node's memory budget that its replies hold.
     memory: Reservation,
+    /// The budget had no room for its output, and the client has not read all of it since.
+    is_over_budget: bool,
 }
 
 impl Pipeline {
@@ -136,6 +142,7 @@ impl Pipeline {
             started_bytes: 0,
             expected_bytes: EXPECTED_BYTES_START,
             memory,
+            is_over_budget: false,
         }
     }
 
@@ -146,7 +153,8 @@ impl Pipeline {
 
     /// Whether another command may begin, as far as memory for replies goes.
     pub fn has_room(&self) -> bool {
-        self.unsent() + self.started_bytes < REPLY_BYTES_MAX
+        self.unsent() + self.started_bytes
+            < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
     }
 
     /// How many bytes may leave as soon as the socket takes them, with those in `out` that have.
@@ -159,15 +167,34 @@ impl Pipeline {
     fn reserve(&mut self, bytes: usize) -> bool {
         let early: usize = self.started.iter().map(|started| started.reply.len()).sum();
         let held = self.unsent() + early + bytes;
-        resize(&mut self.memory, held.saturating_sub(REPLY_BYTES_MAX)).is_ok()
+        let counted = held.saturating_sub(UNCOUNTED_OUTPUT_BYTES).next_multiple_of(UNCOUNTED_OUTPUT_BYTES);
+        self.is_over_budget = resize(&mut self.memory, counted).is_err();
+        !self.is_over_budget
     }
 
-    /// Returns the memory of sent replies to the budget. A long string is freed only once all of it is sent.
-    pub fn release(&mut self) {
-        if self.holds_memory() && self.long.is_empty() {
-            let held = (self.out.capacity() + self.started_bytes).saturating_sub(REPLY_BYTES_MAX);
-            self.memory.shrink(self.memory.bytes().saturating_sub(held));
+    /// Reserves memory for output that was appended without a reservation.
+    fn count_output(&mut self) {
+        if self.unsent() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES {
+            self.reserve(0);
         }
+    }
+
+    /// Returns the memory of sent replies to the budget. A buffer is freed only once all of it is sent.
+    pub fn release(&mut self) {
+        if (self.holds_memory() || self.is_over_budget) && self.unsent() == 0 {
+            self.reserve(0);
+        }
+    }
+
+    /// Whether the client has left more output unread than the budget has room for.
+    pub fn is_over_budget(&self) -> bool {
+        self.is_over_budget && self.unsent() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES
+    }
+
+    /// Frees the output of a connection that is closed.
+    pub fn discard_output(&mut self) {
+        (self.out, self.long) = Default::default();
+        self.release();
     }
 
     /// Whether its replies draw on the node's memory budget.
@@ -191,6 +218,15 @@ impl Pipeline {
 
     /// Where the next reply goes.
     fn tail(&mut self) -> &mut Vec<u8> {
+        // Appending to a large buffer would double it, so a new one begins.
+        match self.long.back_mut() {
+            None if self.out.len() >= TAIL_BYTES_MAX => self.long.push_back((Bytes::new(), Vec::new())),
+            Some((_, then)) if then.len() >= TAIL_BYTES_MAX => {
+                let full = std::mem::take(then);
+                self.long.push_back((full.into(), Vec::new()));
+            }
+            _ => {}
+        }
         self.long.back_mut().map_or(&mut self.out, |(_, then)| then)
     }
 
@@ -294,6 +330,7 @@ impl Pipeline {
             *self.tail() = out;
             self.pop_head();
             self.advance();
+            self.count_output();
         } else if let Some(started) = self.started.get_mut(index) {
             self.started_bytes += out.len();
             (started.bytes, started.reply) = (out.len(), out);
@@ -308,7 +345,7 @@ impl Pipeline {
     pub fn immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.started.is_empty() {
             write(self.tail());
-            return;
+            return self.count_output();
         }
         let mut reply = Vec::new();
         write(&mut reply);
@@ -326,6 +363,7 @@ impl Pipeline {
     /// Writes between two replies, as early as can be.
     pub fn interject(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.tail());
+        self.count_output();
     }
 
     /// Sends `message`, which is in RESP3, between two replies: as early as can be, or behind those to all commands under way.
@@ -393,7 +431,7 @@ mod tests {
 
     #[test]
     fn a_reply_that_exceeds_the_budget_becomes_an_error_that_says_whether_the_command_was_executed() {
-        let budget = MemoryBudget::new(REPLY_BYTES_MAX);
+        let budget = MemoryBudget::new(2 * REPLY_BYTES_MAX);
         let mut pipeline = Pipeline::starting_at(0, budget.reservation());
         let large = "x".repeat(REPLY_BYTES_MAX * 3 / 2);
         let [first, second] = [1, 2].map(|key| pipeline.begin(pending(key, Access::Read)));
@@ -405,6 +443,20 @@ mod tests {
         pipeline.out = Vec::new();
         pipeline.release();
         assert_eq!(budget.used_bytes(), 0);
+    }
+
+    #[test]
+    fn small_replies_that_exceed_the_budget_keep_further_commands_waiting() {
+        let mut pipeline = Pipeline::starting_at(0, MemoryBudget::new(0).reservation());
+        while pipeline.has_room() {
+            let sequence = pipeline.begin(pending(1, Access::Read));
+            answer(&mut pipeline, sequence, &"x".repeat(1_000));
+        }
+        assert!(pipeline.is_over_budget() && pipeline.out.len() < 2 * UNCOUNTED_OUTPUT_BYTES);
+        assert!(pipeline.out.iter().all(|byte| *byte == b'x'), "no reply is dropped");
+        pipeline.out.clear();
+        pipeline.release();
+        assert!(pipeline.has_room() && !pipeline.is_over_budget());
     }
 
     fn pending(key_hash: u64, access: Access) -> Pending {

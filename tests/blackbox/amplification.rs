@@ -297,3 +297,58 @@ fn unread_replies_and_uploads_share_one_budget() {
     assert_eq!(client.call(&[b"SET", b"k", &value]), Reply::ok());
     assert_bounded(&cluster.nodes[0]);
 }
+
+#[test]
+fn many_clients_that_read_one_large_value_share_the_budget() {
+    let (dir, http_port) = (tempfile::tempdir().unwrap(), ports::free());
+    let mut node = Node::new(dir.path(), "node");
+    node.start(&["--http-port", &http_port.to_string()]);
+    let mut client = node.client_soon();
+    let value = vec![b'x'; 3 * MIB];
+    assert_eq!(client.call(&[b"HSET", b"hash", b"f", &value]), count(1));
+    assert_eq!(client.call(&[b"SET", b"string", &value]), Reply::ok());
+    for (port, request) in
+        [(node.port, "HGET hash f\r\n"), (http_port, "GET /kv/string HTTP/1.1\r\nHost: localhost\r\n\r\n")]
+    {
+        let mut readers: Vec<_> =
+            (0..600).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();
+        readers.iter_mut().for_each(|reader| reader.write_all(request.as_bytes()).unwrap());
+        readers.iter_mut().for_each(|reader| reader.read_exact(&mut [0]).unwrap());
+        // The allocator rounds sizes up, and keeps freed memory for a while.
+        assert!(node.memory_peak() < PEAK_BYTES_MAX * 3 / 2, "{request}: {} MiB", node.memory_peak() >> 20);
+    }
+}
+
+#[test]
+fn bitfield_on_too_many_chunks_is_rejected() {
+    let cluster = Cluster::start(1);
+    let steps: String = (0..100_000_u64).map(|chunk| format!(" SET u1 {} 1", chunk * 32_768)).collect();
+    assert_fails(&cluster.client(0).run(&format!("BITFIELD b{steps}")), "OOM");
+    assert_bounded(&cluster.nodes[0]);
+}
+
+#[test]
+fn a_long_transaction_does_not_keep_other_clients_waiting() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "node");
+    node.start(&["--workers", "1"]);
+    let (mut busy, mut other) = (node.client_soon(), node.client());
+    busy.run(&format!("SADD set{}", numbers(0..20_000)));
+    let slow = std::iter::repeat_n("SINTERCARD 2 set set".to_string(), 200);
+    let (first, last) = ("CLIENT SETNAME running".to_string(), "CLIENT SETNAME done".to_string());
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            transaction(
+                &mut busy,
+                [first, "CLIENT TRACKING OFF".into()]
+                    .into_iter()
+                    .chain(slow)
+                    .chain([last, "CLIENT TRACKING OFF".into()]),
+            )
+        });
+        // CLIENT TRACKING publishes the connection's settings, and with them its name, to CLIENT LIST.
+        eventually("the transaction is seen while it runs", || {
+            other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
+        });
+    });
+}

@@ -1,14 +1,17 @@
 //! BITFIELD and BITFIELD_RO.
 
+use std::collections::BTreeSet;
+
 use gyre_cluster::modify::Modify;
 use gyre_cluster::modify::bitfield::{BitAction, BitField, BitStep, Overflow};
 use gyre_protocol::Reply;
-use gyre_storage::parse_integer;
+use gyre_storage::{CHUNK_BYTES, parse_integer};
 
 use crate::client::commands::options::{BAD_BIT_OFFSET, integer, parse_bit_offset};
 use crate::client::commands::value::{modify, with_text};
 use crate::client::commands::words::is;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::footprint::Footprint;
 
 const BAD_TYPE: CommandError = CommandError::text(
     "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
@@ -22,9 +25,21 @@ pub async fn bitfield(cx: &Context, args: &Arguments) -> Answer {
     if steps.iter().all(|step| step.action == BitAction::Get) {
         return read(cx, args.get(1), &steps).await;
     }
+    let footprint = Footprint::default();
+    footprint.add_values(cx, touched_bytes(&steps))?;
     let mut bytes = Vec::new();
     steps.iter().for_each(|step| step.encode(&mut bytes));
     modify(cx, args.get(1), Modify::BitField { steps: &bytes }).await
+}
+
+/// The memory that it takes to rewrite the chunks that `steps` touch, in bytes, as a [`Footprint`] counts values.
+fn touched_bytes(steps: &[BitStep]) -> usize {
+    /// A chunk is copied into the edit buffer, the row and the record.
+    const COPIES: usize = 3;
+    let chunk = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
+    let ends =
+        steps.iter().flat_map(|step| [step.field.offset, step.field.offset + u64::from(step.field.bits) - 1]);
+    ends.map(chunk).collect::<BTreeSet<u64>>().len() * CHUNK_BYTES * COPIES
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use gyre_collections::glob;
 use gyre_protocol::{Args, Reply};
 
 use crate::client::commands::words::refusal;
@@ -15,6 +16,9 @@ use crate::tls::{Credentials, Tls};
 /// `CONFIG GET pattern …`: each parameter once, however many patterns it matches. One that was asked for by name is called
 /// as it was there.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
+    if let Err(error) = args.from(2).into_iter().try_for_each(glob::check) {
+        return CommandError::from(error).into();
+    }
     let mut found = BTreeMap::new();
     for pattern in args.from(2).into_iter().map(String::from_utf8_lossy) {
         let is_name = !pattern.contains(['[', '*', '?']);

@@ -97,7 +97,8 @@ pub async fn serve(
     });
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(IDLE_TIME_MAX).half_close(true);
-    server.max_buf_size(HEAD_BYTES_MAX);
+    // Without `writev` hyper copies each body into a buffer of its own, which the memory budget does not count.
+    server.max_buf_size(HEAD_BYTES_MAX).writev(true);
     let mut stream = TimeoutStream::new(stream);
     stream.set_read_timeout(Some(IDLE_TIME_MAX));
     stream.set_write_timeout(Some(IDLE_TIME_MAX));

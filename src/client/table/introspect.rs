@@ -117,6 +117,9 @@ pub fn list(args: Args<'_>) -> Reply {
         3 if is(0, b"FILTERBY") && is(1, b"MODULE") => Vec::new(),
         3 if is(0, b"FILTERBY") && is(1, b"ACLCAT") => in_category(wanted).into_iter().flatten().collect(),
         3 if is(0, b"FILTERBY") && is(1, b"PATTERN") => {
+            if let Err(error) = glob::check(wanted) {
+                return Reply::Error(error.0);
+            }
             let pattern = wanted.to_ascii_lowercase();
             all().iter().filter(|command| glob::matches(&pattern, command.name.as_bytes())).collect()
         }
