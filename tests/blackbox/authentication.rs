@@ -1,6 +1,7 @@
 //! Authentication fails closed: on new nodes, after the loss of replicas, at the peer port, and for deleted users.
 
-use std::os::unix::process::CommandExt;
+use std::io;
+use std::net::{TcpListener, TcpStream};
 
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
@@ -78,47 +79,40 @@ fn without_a_cluster_secret_peers_must_know_requirepass() {
     assert_eq!(nodes[2].client_soon().run("GET k").error(), NOAUTH);
 }
 
+/// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address to dial.
+fn relay_as_other_user(port: u16) -> String {
+    const OTHER_UID: u32 = 65_534;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        let (near, far) = (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", port)).unwrap());
+        std::os::unix::fs::fchown(&far, Some(OTHER_UID), None).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| io::copy(&mut &near, &mut &far));
+            let _ = io::copy(&mut &far, &mut &near);
+        });
+    });
+    address
+}
+
 #[test]
 fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("only root can start a process of another user: nothing to test");
+        eprintln!("only root can give a socket to another user: nothing to test");
         return;
     }
-    let mut cluster = Cluster::start(1);
+    let cluster = Cluster::start(1);
     lock_down(&mut cluster.client(0));
-    // A second node, which waits for a seed that does not exist and so never learns the users.
-    let home = tempfile::tempdir().unwrap();
-    cluster.nodes.push(Node::new(home.path(), "new"));
-    cluster.nodes[1].start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
-    const NOBODY: u32 = 65_534;
+    // This node waits for a seed that does not exist, so it never learns the users.
     let dir = tempfile::tempdir().unwrap();
-    std::os::unix::fs::chown(dir.path(), Some(NOBODY), None).unwrap();
-    // That user may not be able to reach the build directory.
-    let program = dir.path().join("gyre");
-    assert!(
-        std::process::Command::new("cp")
-            .arg(crate::support::node::gyre().get_program())
-            .arg(&program)
-            .status()
-            .unwrap()
-            .success()
-    );
-    let mut command = std::process::Command::new(program);
-    command
-        .uid(NOBODY)
-        .args(["server", "--seeds", &seeds(&cluster.nodes), "--dir"])
-        .arg(dir.path().join("data"));
-    command.args(["--port", &ports::free().to_string(), "--peer-port", &ports::free().to_string()]);
-    command
-        .args(["--bind", "127.0.0.1", "--http-port", "0", "--memory", "64mb"])
-        .stderr(std::process::Stdio::null());
-    let mut stranger = command.spawn().unwrap();
-    let rejected = std::panic::catch_unwind(|| {
-        cluster.nodes.iter().for_each(|node| node.wait_for_log("runs as another Unix user"))
-    });
-    stranger.kill().unwrap();
-    stranger.wait().unwrap();
-    rejected.unwrap();
+    let mut new = Node::new(dir.path(), "new");
+    new.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
+    new.client_before_ready();
+    for (index, node) in [&cluster.nodes[0], &new].into_iter().enumerate() {
+        let mut stranger = Node::new(dir.path(), &format!("stranger{index}"));
+        stranger.start(&["--seeds", &relay_as_other_user(node.peer_port)]);
+        node.wait_for_log("runs as another Unix user");
+    }
 }
 
 #[test]
