@@ -108,8 +108,16 @@ class Cluster(GyreCluster):
                 if self.is_disposable:
                     break
                 if time.monotonic() > deadline:
-                    raise Finding(f"the keys can no longer be written through {address}: {reply!r}")
+                    raise Finding(f"the keys can no longer be written through {address}: {reply!r}{self._stuck_keys(address)}")
                 time.sleep(0.1)
+
+    def _stuck_keys(self, address):
+        """Names the keys that a transaction cannot write by themselves, with what their replicas hold."""
+        text = ""
+        for key in values.ALL_KEYS + values.ODD_KEYS:
+            if not ask(address, [["MULTI"], ["SET", key, 1], ["EXEC"]])[-1].startswith(b"*"):
+                text += f"\n  {key[:40]!r}: {ask(address, [['GYRE', 'REPLICAS', key]])[0][:1500]!r}"
+        return text
 
     def accepts_clients(self):
         """Whether a new client of each node may still run commands."""

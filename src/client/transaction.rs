@@ -33,6 +33,9 @@ use crate::client::jobs::{Changed, Job};
 const TRIED_FOR: Duration = Duration::from_secs(2);
 /// And at least so often.
 const TRIES_MIN: usize = 4;
+/// From this try on, reads go to all replicas. A commit may need the agreement of a particular replica, the primary of a
+/// counter, and a quorum read does not repair a replica that it has not asked.
+const TRY_READING_ALL: usize = 3;
 /// After so many it is done together with others that hold each other up.
 const TRIES_ALONE: usize = 1;
 /// A transaction yields to the event loop at this interval.
@@ -53,6 +56,8 @@ pub struct Transaction {
     pub draft: RefCell<Draft>,
     /// Whether it reads at the level of its client. Else what this node holds is enough: the others compare it.
     is_fresh: bool,
+    /// Whether each read first tries to compare, and so to repair, all replicas.
+    reads_all_replicas: bool,
     /// What it has seen does not do, and may be out of date.
     is_doubtful: Cell<bool>,
     /// A script of it was killed. None of what that has written may remain.
@@ -78,11 +83,12 @@ struct Post {
 }
 
 impl Transaction {
-    fn new(now: UnixMillis, is_fresh: bool) -> Transaction {
+    fn new(now: UnixMillis, is_fresh: bool, tried: usize) -> Transaction {
         Transaction {
             now,
             draft: RefCell::default(),
             is_fresh,
+            reads_all_replicas: is_fresh && tried >= TRY_READING_ALL,
             is_doubtful: Cell::new(false),
             is_killed: Cell::new(false),
             failure: Cell::new(None),
@@ -163,9 +169,15 @@ impl Transaction {
         }
         let level = if self.is_fresh { cx.levels().read } else { Consistency::One };
         let (key, level) = (key.to(Extent::Whole), Level { consistency: level, ..cx.levels().reading() });
-        let read =
-            cx.worker().ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level));
-        match read.await {
+        let read = |level| {
+            cx.worker()
+                .ask(move |core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level))
+        };
+        if self.reads_all_replicas {
+            // It fails if a replica is down, and the commit does not need that replica then.
+            let _ = read(Level::strict(Consistency::All)).await;
+        }
+        match read(level).await {
             Outcome::Record(record) => self.keep(cx, key, record)?,
             Outcome::Failed(failure) => self.failure.set(Some(failure)),
             other => unreachable!("a read has ended in {other:?}"),
@@ -363,7 +375,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
     let (begun, mut held, mut is_fresh) = (cx.worker().now().mono, None, false);
     let mut written: Vec<KeyBuf> = Vec::new();
     for tried in 1.. {
-        let transaction = Rc::new(Transaction::new(cx.now(), is_fresh));
+        let transaction = Rc::new(Transaction::new(cx.now(), is_fresh, tried));
         if is_fresh {
             // It will most likely need the same again. A failure is kept, and seen below.
             let _ = transaction.read_all(&cx, written.iter().map(KeyBuf::key)).await;

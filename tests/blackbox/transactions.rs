@@ -319,3 +319,20 @@ fn what_follows_a_transaction_in_a_pipeline_does_not_change_the_connection_befor
     client.pipeline(&["MULTI", "SELECT 1", "EXEC", "SELECT 2"].map(String::from));
     assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
+
+/// A transaction that writes a number needs the agreement of that key's primary, which a quorum read may not reach.
+#[test]
+fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
+    let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);
+    assert!(cluster.nodes[2].terminate().success());
+    cluster.wait_noticed(&[2]);
+    let missed: Vec<String> = (0..300).map(|key| format!("SET key:{key} 0")).collect();
+    assert!(cluster.client(0).pipeline(&missed).iter().all(|reply| *reply == Reply::ok()));
+    cluster.nodes[2].restart();
+    cluster.wait_formed();
+    let mut clients = cluster.clients();
+    for (first, index) in (0..300).step_by(15).zip((0..3).cycle()) {
+        let pairs: String = (first..first + 15).map(|key| format!(" key:{key} 1")).collect();
+        assert_eq!(clients[index].run(&format!("MSET{pairs}")), Reply::ok(), "{first}");
+    }
+}
