@@ -4,26 +4,85 @@
 //! node's own user gains nothing by that, because it can read the data directory. Processes of other users are
 //! rejected unless the node knows that clients without credentials may do everything.
 
-use std::net::SocketAddr;
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr};
 
 use procfs::net::{TcpNetEntry, TcpState};
+use socket2::{Domain, Protocol, Socket, Type};
+
+/// What the kernel knows about a TCP socket.
+#[derive(Debug, PartialEq, Eq)]
+struct SocketInfo {
+    uid: u32,
+    /// Whether it is connected and a process holds it. The kernel attributes other sockets to root.
+    is_open: bool,
+}
 
 /// Whether this process's user owns the socket at `remote` that is connected to `local`. Returns `false` if the
-/// kernel's socket tables do not list it. Blocks while it reads those tables.
+/// kernel does not know that socket. May block.
 pub(super) fn is_own_user(local: SocketAddr, remote: SocketAddr) -> bool {
-    let is_same = |one: SocketAddr, other: SocketAddr| {
-        (one.ip().to_canonical(), one.port()) == (other.ip().to_canonical(), other.port())
+    let [local, remote] = [local, remote].map(canonical);
+    let far_end = query(remote, local).ok().or_else(|| search_tables(remote, local));
+    far_end == Some(SocketInfo { uid: rustix::process::geteuid().as_raw(), is_open: true })
+}
+
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+/// Looks up the socket from `source` to `destination` in constant time. The layouts are those of `nlmsghdr`,
+/// `inet_diag_req_v2` and `inet_diag_msg` in sock_diag(7).
+fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> {
+    const AF_NETLINK: i32 = 16;
+    const NETLINK_SOCK_DIAG: i32 = 4;
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const AF_INET: u8 = 2;
+    const AF_INET6: u8 = 10;
+    const IPPROTO_TCP: u8 = 6;
+    const TCP_ESTABLISHED: u8 = 1;
+    const REQUEST_BYTES: u32 = 72;
+
+    let octets = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
     };
-    // The kernel attributes a socket that no process holds any more to root.
-    let is_far_end = |entry: &TcpNetEntry| {
-        entry.state == TcpState::Established
-            && entry.inode != 0
-            && is_same(entry.local_address, remote)
-            && is_same(entry.remote_address, local)
+    let (sequence_and_pid, any_state, any_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let request = [
+        &REQUEST_BYTES.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &sequence_and_pid,
+        &[if source.is_ipv4() { AF_INET } else { AF_INET6 }, IPPROTO_TCP, 0, 0],
+        &any_state,
+        &source.port().to_be_bytes(),
+        &destination.port().to_be_bytes(),
+        &octets(source),
+        &octets(destination),
+        &any_interface,
+        &no_cookie,
+    ];
+    let mut socket =
+        Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
+    socket.write_all(&request.concat())?;
+    // The rest of the datagram is discarded.
+    let mut reply = [0; 88];
+    if socket.read(&mut reply)? < reply.len() || [reply[4], reply[5]] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    let (state, [.., uid_0, uid_1, uid_2, uid_3, inode_0, inode_1, inode_2, inode_3]) = (reply[17], reply);
+    let is_open = state == TCP_ESTABLISHED && [inode_0, inode_1, inode_2, inode_3] != [0; 4];
+    Ok(SocketInfo { uid: u32::from_ne_bytes([uid_0, uid_1, uid_2, uid_3]), is_open })
+}
+
+/// The same for a kernel without sock_diag. It takes time in proportion to the number of sockets on the machine.
+fn search_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
+    let is_wanted = |entry: &TcpNetEntry| {
+        [entry.local_address, entry.remote_address].map(canonical) == [source, destination]
     };
     let tables = [procfs::net::tcp, procfs::net::tcp6].into_iter();
-    let far_end = tables.flat_map(|read| read().unwrap_or_default()).find(is_far_end);
-    far_end.is_some_and(|entry| entry.uid == rustix::process::geteuid().as_raw())
+    let entry = tables.flat_map(|read| read().unwrap_or_default()).find(is_wanted)?;
+    Some(SocketInfo { uid: entry.uid, is_open: entry.state == TcpState::Established && entry.inode != 0 })
 }
 
 #[cfg(test)]
@@ -39,6 +98,9 @@ mod tests {
         let (accepted, remote) = listener.accept().unwrap();
         let local = accepted.local_addr().unwrap();
         assert!(is_own_user(local, remote) && is_own_user(remote, local));
+        if let Ok(queried) = query(remote, local) {
+            assert_eq!(Some(queried), search_tables(remote, local));
+        }
         drop(client);
         assert!(!is_own_user(local, remote));
     }
