@@ -283,7 +283,7 @@ fn a_subscriber_that_does_not_read_is_closed_and_the_others_miss_nothing() {
 fn whatever_is_published_or_listened_to_nothing_breaks() {
     let cluster = Cluster::start(2);
     let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(1));
-    let names: [&[u8]; 5] = [b"", b"\r\n$5\r\n", b"\xff\0", b"*", &[b'['; 5_000]];
+    let names: [&[u8]; 5] = [b"", b"\r\n$5\r\n", b"\xff\0", b"*", &[b'['; 512]];
     for command in [&b"SUBSCRIBE"[..], b"PSUBSCRIBE", b"SSUBSCRIBE"] {
         subscriber.send_raw(&encode(&[&[command], &names[..]].concat())).unwrap();
         names.iter().for_each(|name| assert_eq!(next(&mut subscriber)[1], Reply::Bulk(name.to_vec())));
@@ -301,6 +301,10 @@ fn whatever_is_published_or_listened_to_nothing_breaks() {
         );
     }
     for (line, error) in [
+        (
+            &*format!("PSUBSCRIBE {}", "[".repeat(513)),
+            "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
+        ),
         ("PUBLISH a", "ERR wrong number of arguments for 'publish' command"),
         ("SUBSCRIBE", "ERR wrong number of arguments for 'subscribe' command"),
         ("PUBSUB", "ERR wrong number of arguments for 'pubsub' command"),

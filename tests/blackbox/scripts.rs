@@ -93,7 +93,7 @@ fn an_endless_script_ends_with_its_user_or_at_the_timeout() {
     let (mut admin, mut app) = (cluster.client(0), cluster.client(0));
     admin.run("ACL SETUSER app on >p ~* &* +@all");
     app.run("AUTH app p");
-    app.send_raw(&encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"])).unwrap();
+    app.send_raw(&encode(&[b"EVAL", b"while true do end", b"0"])).unwrap();
     eventually("it runs", || running(&mut admin).ok_or(()));
     assert_eq!(admin.run("ACL DELUSER app"), Reply::Integer(1));
     assert!(app.receive().unwrap().error().contains("its user was deleted"));
