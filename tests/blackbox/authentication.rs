@@ -21,7 +21,7 @@ fn assert_grants_nothing(client: &mut Client) {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
         let replies = lines.map(|line| client.run(line));
         assert!(replies.iter().all(|reply| !reply.error().is_empty()), "{replies:?}");
-        if replies[5].error() == NOAUTH { Ok(()) } else { Err(replies) }
+        if replies[5].error() == NOAUTH { Ok(()) } else { Err(replies.to_vec()) }
     });
 }
 
