@@ -336,3 +336,13 @@ fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
         assert_eq!(clients[index].run(&format!("MSET{pairs}")), Reply::ok(), "{first}");
     }
 }
+
+#[test]
+fn a_transaction_commits_on_a_large_collection_that_the_row_cache_does_not_keep() {
+    let cluster = Cluster::start_with(3, &["--row-cache-size", "0"]);
+    let mut client = cluster.client(0);
+    let elements: String = (0..5_000).map(|element| format!(" {element}")).collect();
+    assert_eq!(client.run(&format!("RPUSH list{elements}")), Reply::Integer(5_000));
+    let replies = client.pipeline(&["MULTI", "RPUSH list last", "LLEN list", "EXEC"].map(String::from));
+    assert_eq!(replies[3], Reply::Array(vec![Reply::Integer(5_001); 2]));
+}

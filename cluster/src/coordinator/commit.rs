@@ -455,7 +455,8 @@ pub(super) fn look(cx: &mut Context<'_>, part: &Part, ticket: Ticket) -> Option<
     if part.writes() && !cx.shell.begin_change(part.key(), version) {
         return Some(false);
     }
-    let record = cx.shell.read(ticket, part.key().to(Extent::Ready))?;
+    // Not `Extent::Ready`: a large collection that the row cache does not keep would fail every comparison.
+    let record = cx.shell.read(ticket, part.key().to(Extent::Whole))?;
     Some(is_as_seen(part, &record))
 }
 
