@@ -95,7 +95,13 @@ class Session(threading.Thread):
         for name, _ in requests:
             count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
             if unsent:
-                wire.socket.sendall(b"".join(unsent[:count]))
+                try:
+                    wire.socket.sendall(b"".join(unsent[:count]))
+                except (BrokenPipeError, ConnectionResetError):
+                    # The server closes the connection at an early QUIT, while later requests are still being sent.
+                    if not any(name == "quit" for name, _ in requests[-len(unsent) :][: count - 1]):
+                        raise
+                    return
                 del unsent[:count]
             if name in IRREGULAR:
                 self._drain(wire, name)
