@@ -4,6 +4,8 @@
 //! then asks every replica for every acknowledged write ([`verify`]): none may be lost. A table on standard error tells
 //! what was acknowledged, what failed and how, and for how long nothing succeeded.
 //!
+//! The scenarios in [`history`] instead record every operation, and check the history for isolation anomalies.
+//!
 //! Faults of processes run on loopback ([`processes`]). Faults of the network run in network namespaces ([`network`]),
 //! which takes root and Linux; without them these scenarios say loudly that they were skipped. Long scenarios are
 //! ignored by default: `make faults` runs all.
@@ -16,9 +18,11 @@
 
 mod cart;
 mod clocks;
+mod dice;
 mod disk;
 mod drift;
 mod frozen;
+mod history;
 mod ledger;
 mod links;
 mod load;

@@ -3,12 +3,13 @@
 use std::thread;
 use std::time::Duration;
 
+use crate::dice::Dice;
 use crate::load::{self, Group, Level};
 use crate::network::Network;
 use crate::processes::{FLAGS, addresses};
 use crate::report::conclude;
 use crate::support::Cluster;
-use crate::wire::{Condition, scramble};
+use crate::wire::Condition;
 
 const NODES: usize = 5;
 /// How long the faults of one round last, in milliseconds.
@@ -26,23 +27,6 @@ enum Fault {
 
 const FAULTS: [Fault; 6] =
     [Fault::Kill, Fault::Freeze, Fault::CutOff, Fault::Deaf, Fault::Mute, Fault::Lossy];
-
-/// Draws from a seed.
-struct Dice {
-    seed: u64,
-    draws: u64,
-}
-
-impl Dice {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.draws += 1;
-        scramble(self.seed ^ (self.draws << 32)) % bound
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
-    }
-}
 
 fn begin(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
     let others: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
@@ -73,7 +57,7 @@ fn storm(seed: u64, rounds: usize) {
     let Some(network) = Network::start(NODES) else { return };
     let mut cluster = network.cluster(FLAGS);
     let groups = Group::of_each(&[Level::One, Level::Quorum, Level::SloppyQuorum], &addresses(&cluster));
-    let mut dice = Dice { seed, draws: 0 };
+    let mut dice = Dice::new(seed);
     let groups = load::run(&groups, |progress| {
         for round in 0..rounds {
             let first = dice.below(NODES as u64) as usize;

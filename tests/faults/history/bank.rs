@@ -1,0 +1,99 @@
+//! Bank transfers by Lua and by WATCH. Accounts start at 0 and may be overdrawn, so their total must remain 0.
+
+use super::session::{Outcome, Session, integer};
+use super::workload::{Anomaly, Operation, Violation, Workload};
+use crate::dice::Dice;
+
+const ACCOUNTS: usize = 5;
+/// Uses GET and SET, because INCRBY would preserve the total even without isolation.
+const SCRIPT: &str = "
+    redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) - ARGV[1])
+    redis.call('SET', KEYS[2], (redis.call('GET', KEYS[2]) or 0) + ARGV[1])";
+
+pub(super) struct Bank;
+
+#[derive(Debug)]
+pub(super) enum Request {
+    Transfer { by_script: bool, from: usize, to: usize, amount: i64 },
+    ReadAll,
+}
+
+impl Workload for Bank {
+    type Input = Request;
+    /// The balances for a read; empty for a transfer.
+    type Output = Vec<i64>;
+
+    fn name(&self) -> &'static str {
+        "bank"
+    }
+
+    fn generate(&self, dice: &mut Dice, id: i64) -> Request {
+        if dice.below(4) == 0 {
+            return Request::ReadAll;
+        }
+        let accounts = dice.shuffled((0..ACCOUNTS).collect());
+        // Amounts are unique, so that two errors are unlikely to cancel out.
+        Request::Transfer {
+            by_script: dice.pick(&[false, true]),
+            from: accounts[0],
+            to: accounts[1],
+            amount: id + 1,
+        }
+    }
+
+    fn final_read() -> Request {
+        Request::ReadAll
+    }
+
+    fn label(input: &Request) -> &'static str {
+        match input {
+            Request::Transfer { by_script: true, .. } => "Lua",
+            Request::Transfer { by_script: false, .. } => "WATCH",
+            Request::ReadAll => "read",
+        }
+    }
+
+    fn execute(session: &mut Session, prefix: &str, input: &Request) -> Outcome<Vec<i64>> {
+        let Request::Transfer { by_script, from, to, amount } = *input else {
+            let balances = session.multi((0..ACCOUNTS).map(|account| format!("GET {prefix}:{account}")))?;
+            return Ok(balances.into_iter().map(integer).collect());
+        };
+        let (from, to) = (format!("{prefix}:{from}"), format!("{prefix}:{to}"));
+        if by_script {
+            session.eval(SCRIPT, &format!("2 {from} {to} {amount}"))?;
+        } else {
+            session.run_without_effect(&format!("WATCH {from} {to}"))?;
+            let debited = integer(session.run_without_effect(&format!("GET {from}"))?) - amount;
+            let credited = integer(session.run_without_effect(&format!("GET {to}"))?) + amount;
+            session.multi([format!("SET {from} {debited}"), format!("SET {to} {credited}")])?;
+        }
+        Ok(Vec::new())
+    }
+
+    fn check(history: &[Operation<Request, Vec<i64>>]) -> Vec<Violation> {
+        history
+            .iter()
+            .filter(|read| read.outcome.as_ref().is_ok_and(|balances| balances.iter().sum::<i64>() != 0))
+            .map(|read| {
+                (Anomaly::WrongTotal, format!("{read:?}; final state {:?}", history.last().unwrap().outcome))
+            })
+            .collect()
+    }
+}
+
+mod tests {
+    use super::super::workload::anomalies;
+    use super::{Anomaly, Bank, Operation, Request, Workload};
+
+    #[test]
+    fn a_wrong_total_is_found_in_any_read() {
+        let check = |reads: [[i64; 2]; 2]| {
+            anomalies(&Bank::check(
+                &reads.map(|read| Operation::during(0, 1, Request::ReadAll, Ok(read.to_vec()))),
+            ))
+        };
+        assert_eq!(check([[0, 0], [-5, 5]]), []);
+        assert_eq!(check([[-5, 0], [-5, 5]]), [Anomaly::WrongTotal]);
+        assert_eq!(check([[0, 0], [0, 5]]), [Anomaly::WrongTotal]);
+    }
+}

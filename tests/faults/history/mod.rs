@@ -1,0 +1,197 @@
+//! Black-box history checks in the style of Jepsen.
+//!
+//! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule injects
+//! faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and each
+//! workload then checks its history. The seed fixes the schedule, but not the interleaving of operations.
+
+mod append;
+mod bank;
+mod counter;
+mod graph;
+mod recorder;
+mod session;
+mod workload;
+
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::dice::Dice;
+use crate::network::Network;
+use crate::processes::{FLAGS, addresses};
+use crate::support::{Cluster, Node};
+use Fault::{Freeze, Kill, KillAll, Partition, Restart};
+use recorder::Recorder;
+use workload::Anomaly;
+
+/// How long clients use the complete cluster before and after each fault.
+const PAUSE: Duration = Duration::from_millis(700);
+/// How long clients run at full speed before each fault.
+const BURST: Duration = Duration::from_millis(200);
+/// Repetitions of the schedule in a long run.
+const LONG_ROUNDS: usize = 6;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// SIGKILL to one node.
+    Kill,
+    /// SIGTERM to one node.
+    Restart,
+    /// SIGSTOP to one node.
+    Freeze,
+    /// SIGKILL to all nodes. All but one restart immediately, and must recover without that node's data.
+    KillAll,
+    /// A network partition between two nodes and the others.
+    Partition,
+}
+
+struct Scenario {
+    nodes: usize,
+    /// The arguments of `CONSISTENCY`, or `None` for the server's default.
+    level: Option<&'static str>,
+    /// Faults and their durations in milliseconds. Each round injects all of them, one at a time, in random order.
+    faults: &'static [(Fault, u64)],
+    /// Anomalies that `docs/consistency.md` permits in this scenario. They are reported, but do not fail the test.
+    permitted: &'static [Anomaly],
+}
+
+/// Repeats the crash of all nodes, because few crashes fall between the two phases of a commit.
+const STRICT_CRASHES: Scenario = Scenario {
+    nodes: 3,
+    level: Some("QUORUM STRICT"),
+    faults: &[
+        (Kill, 500),
+        (Restart, 0),
+        (Freeze, 1500),
+        (KillAll, 500),
+        (KillAll, 500),
+        (KillAll, 500),
+        (KillAll, 500),
+        (KillAll, 500),
+        (KillAll, 500),
+    ],
+    permitted: &[],
+};
+
+/// The longer partition outlasts the request timeout.
+const STRICT_PARTITIONS: Scenario = Scenario {
+    nodes: 5,
+    level: Some("QUORUM STRICT"),
+    faults: &[
+        (Kill, 500),
+        (Restart, 0),
+        (Freeze, 1500),
+        (KillAll, 1000),
+        (Partition, 1500),
+        (Partition, 6500),
+    ],
+    permitted: &[],
+};
+
+/// Two sloppy quorums need not overlap, so a plain GET may miss a write while fallbacks are in use.
+const SLOPPY_SINGLE_FAULTS: Scenario = Scenario {
+    nodes: 5,
+    level: None,
+    faults: &[(Kill, 0), (Kill, 1500), (Restart, 0), (Restart, 1000), (Freeze, 500), (Freeze, 2500)],
+    permitted: &[Anomaly::StaleRead, Anomaly::NonMonotonicRead],
+};
+
+impl Scenario {
+    fn run(&self, seed: u64, rounds: usize) {
+        let needs_network = self.faults.iter().any(|(fault, _)| matches!(fault, Partition));
+        let network = needs_network.then(|| Network::start(self.nodes)).flatten();
+        let mut cluster = match &network {
+            Some(network) => network.cluster(FLAGS),
+            None if needs_network => return,
+            None => Cluster::start_with(self.nodes, FLAGS),
+        };
+        let (burst, stop, started) = (&AtomicBool::new(false), &AtomicBool::new(false), Instant::now());
+        let recorder = Recorder { nodes: addresses(&cluster), level: self.level, seed, started, burst, stop };
+        let mut dice = Dice::new(seed);
+        let schedule: Vec<_> = (0..rounds).flat_map(|_| dice.shuffled(self.faults.to_vec())).collect();
+        let reports = thread::scope(|scope| {
+            let workloads = [
+                scope.spawn(|| recorder.run(&append::ListAppend)),
+                scope.spawn(|| recorder.run(&bank::Bank)),
+                scope.spawn(|| recorder.run(&counter::Counter { with_scripts: false })),
+                scope.spawn(|| recorder.run(&counter::Counter { with_scripts: true })),
+            ];
+            // The scope waits for the clients, so they must also be stopped if a node fails to recover.
+            let injected = panic::catch_unwind(AssertUnwindSafe(|| {
+                for (fault, duration_ms) in schedule {
+                    thread::sleep(PAUSE);
+                    let order = dice.shuffled((0..self.nodes).collect());
+                    println!(
+                        "seed {seed}, {:.2?}: {fault:?} for {duration_ms} ms, nodes {order:?}",
+                        started.elapsed()
+                    );
+                    burst.store(true, Ordering::Relaxed);
+                    thread::sleep(BURST);
+                    inject(fault, &order, &mut cluster, network.as_ref());
+                    burst.store(false, Ordering::Relaxed);
+                    thread::sleep(Duration::from_millis(duration_ms));
+                    revert(fault, &mut cluster.nodes[order[0]], network.as_ref());
+                    cluster.wait_formed();
+                }
+                thread::sleep(PAUSE);
+            }));
+            stop.store(true, Ordering::Relaxed);
+            injected.unwrap_or_else(|cause| panic::resume_unwind(cause));
+            workloads.map(|workload| workload.join().unwrap())
+        });
+        let failures: Vec<String> =
+            reports.iter().flat_map(|report| report.evaluate(self.permitted)).collect();
+        assert!(failures.is_empty(), "seed {seed}: {failures:#?}");
+    }
+}
+
+/// Injects `fault` into the first nodes of `order`.
+fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
+    let victim = order[0];
+    match fault {
+        Kill => cluster.nodes[victim].kill(),
+        Restart => assert!(cluster.nodes[victim].terminate().success()),
+        Freeze => cluster.nodes[victim].freeze(),
+        KillAll => {
+            // `kill` waits for the process to exit. Freezing first keeps the other nodes from reacting meanwhile.
+            cluster.nodes.iter().for_each(Node::freeze);
+            cluster.nodes.iter_mut().for_each(Node::kill);
+            for node in &order[1..] {
+                cluster.nodes[*node].restart();
+            }
+        }
+        Partition => network.unwrap().cut(&order[..2], &order[2..]),
+    }
+}
+
+fn revert(fault: Fault, victim: &mut Node, network: Option<&Network>) {
+    match fault {
+        Kill | Restart | KillAll => victim.restart(),
+        Freeze => victim.thaw(),
+        Partition => network.unwrap().heal(),
+    }
+}
+
+#[test]
+fn strict_histories_are_serializable_through_crashes() {
+    STRICT_CRASHES.run(1, 1);
+}
+
+#[test]
+fn strict_histories_are_serializable_through_crashes_and_partitions() {
+    STRICT_PARTITIONS.run(1, 1);
+}
+
+#[test]
+fn sloppy_histories_are_serializable_while_one_node_at_a_time_fails() {
+    SLOPPY_SINGLE_FAULTS.run(1, 1);
+}
+
+#[test]
+#[ignore = "long: make nightly"]
+fn long_histories_are_serializable() {
+    for scenario in [STRICT_CRASHES, STRICT_PARTITIONS, SLOPPY_SINGLE_FAULTS] {
+        scenario.run(2, LONG_ROUNDS);
+    }
+}

@@ -1,0 +1,163 @@
+//! Runs a workload with clients at every node, records its history, and reports the result of its checker.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::session::{Failure, Session};
+use super::workload::{Anomaly, Operation, Violation, Workload, anomalies};
+use crate::dice::Dice;
+use crate::support::eventually;
+
+/// Key groups in use at a time, each by one client per node. Transactions on one group conflict, so it takes several
+/// groups to have commits in different phases when a fault occurs.
+const LANES: usize = 4;
+/// Acknowledged operations after which a lane moves to a new key group. This bounds the size of the lists and
+/// the checkers' quadratic cost, and keeps the clients on a group for as long as a fault blocks its keys.
+const GROUP_OPERATIONS: i64 = 400;
+/// The longest pause between two operations of a client, which keeps a small machine from being overloaded.
+const THINK_MS_MAX: u64 = 60;
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// A history without acknowledged operations passes every check, so each kind of operation needs this many.
+const ACKNOWLEDGED_MIN: usize = 10;
+const EVIDENCE_CHARS_MAX: usize = 3000;
+
+type Recorded<W> = Operation<<W as Workload>::Input, <W as Workload>::Output>;
+
+pub(super) struct Recorder<'a> {
+    pub(super) nodes: Vec<SocketAddr>,
+    /// See [`Session::connect`].
+    pub(super) level: Option<&'static str>,
+    pub(super) seed: u64,
+    pub(super) started: Instant,
+    /// Set just before a fault. Clients then skip their pauses, so that the fault interrupts many operations.
+    pub(super) burst: &'a AtomicBool,
+    /// Set once the cluster has recovered from the last fault.
+    pub(super) stop: &'a AtomicBool,
+}
+
+impl Recorder<'_> {
+    /// Runs `workload` until `stop` is set, then reads the final state and checks each key group.
+    pub(super) fn run<W: Workload>(&self, workload: &W) -> Report {
+        let acknowledged = &[const { AtomicI64::new(0) }; LANES];
+        let mut groups: BTreeMap<String, Vec<Recorded<W>>> = BTreeMap::new();
+        thread::scope(|scope| {
+            let spawn = |client| scope.spawn(move || self.client(workload, client, acknowledged));
+            let clients: Vec<_> = (0..LANES * self.nodes.len()).map(spawn).collect();
+            for (prefix, operation) in clients.into_iter().flat_map(|client| client.join().unwrap()) {
+                groups.entry(prefix).or_default().push(operation);
+            }
+        });
+        let mut report = Report { workload: workload.name(), ..Report::default() };
+        for (prefix, mut history) in groups {
+            history.sort_by_key(|operation| operation.invoked);
+            for operation in &history {
+                report.count::<W>(operation);
+            }
+            history.extend((0..self.nodes.len()).map(|node| self.final_read::<W>(&prefix, node, self.level)));
+            history.push(self.final_read::<W>(&prefix, 0, Some("ALL STRICT")));
+            let locate = |(anomaly, evidence)| (anomaly, format!("{prefix}: {evidence}"));
+            report.violations.extend(W::check(&history).into_iter().map(locate));
+        }
+        report
+    }
+
+    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` counts per lane.
+    fn client<W: Workload>(
+        &self,
+        workload: &W,
+        client: usize,
+        acknowledged: &[AtomicI64],
+    ) -> Vec<(String, Recorded<W>)> {
+        let (lane, node) = (client / self.nodes.len(), client % self.nodes.len());
+        let mut dice = Dice::new(self.seed << 8 | client as u64);
+        let mut history = Vec::new();
+        while !self.stop.load(Ordering::Relaxed) {
+            let Some(mut session) = Session::connect(self.nodes[node], self.level) else {
+                thread::sleep(RECONNECT_DELAY);
+                continue;
+            };
+            let mut is_usable = true;
+            while is_usable && !self.stop.load(Ordering::Relaxed) {
+                let group = acknowledged[lane].load(Ordering::Relaxed) / GROUP_OPERATIONS;
+                let prefix = format!("{}:{lane}:{group}", workload.name());
+                let id = i64::try_from(history.len() * self.nodes.len() + node).unwrap();
+                let operation =
+                    self.record::<W>(&mut session, node, &prefix, workload.generate(&mut dice, id));
+                is_usable = operation.outcome.is_ok();
+                acknowledged[lane].fetch_add(is_usable.into(), Ordering::Relaxed);
+                history.push((prefix, operation));
+                if !is_usable || !self.burst.load(Ordering::Relaxed) {
+                    thread::sleep(Duration::from_millis(dice.below(THINK_MS_MAX + 1)));
+                }
+            }
+        }
+        history
+    }
+
+    fn final_read<W: Workload>(&self, prefix: &str, node: usize, level: Option<&str>) -> Recorded<W> {
+        eventually(&format!("node {node} reads the final state of {prefix}"), || {
+            let mut session = Session::connect(self.nodes[node], level).ok_or("no connection")?;
+            let read = self.record::<W>(&mut session, node, prefix, W::final_read());
+            if read.outcome.is_ok() { Ok(read) } else { Err(format!("{read:?}")) }
+        })
+    }
+
+    fn record<W: Workload>(
+        &self,
+        session: &mut Session,
+        node: usize,
+        prefix: &str,
+        input: W::Input,
+    ) -> Recorded<W> {
+        let invoked = self.started.elapsed();
+        let outcome = W::execute(session, prefix, &input);
+        Operation { node, invoked, completed: self.started.elapsed(), input, outcome }
+    }
+}
+
+/// The result of one workload.
+#[derive(Default)]
+pub(super) struct Report {
+    workload: &'static str,
+    /// Operations by label, then by outcome.
+    counts: BTreeMap<&'static str, BTreeMap<String, usize>>,
+    violations: Vec<Violation>,
+}
+
+impl Report {
+    fn count<W: Workload>(&mut self, operation: &Recorded<W>) {
+        let code = |error: &str| error.split(' ').next().unwrap().to_string();
+        let outcome = match &operation.outcome {
+            Ok(_) => "ok".to_string(),
+            Err(Failure::Rejected(error)) => format!("rejected {}", code(error)),
+            Err(Failure::Unknown(error)) => format!("unknown {}", code(error)),
+        };
+        *self.counts.entry(W::label(&operation.input)).or_default().entry(outcome).or_default() += 1;
+    }
+
+    /// Prints the counts and one example of each anomaly. Returns the reasons to fail the test.
+    pub(super) fn evaluate(&self, permitted: &[Anomaly]) -> Vec<String> {
+        let mut failures = Vec::new();
+        for (label, outcomes) in &self.counts {
+            println!("{}, {label}: {outcomes:?}", self.workload);
+            if outcomes.get("ok").is_none_or(|count| *count < ACKNOWLEDGED_MIN) {
+                failures.push(format!("{}: too few acknowledged operations of kind {label}", self.workload));
+            }
+        }
+        if self.counts.is_empty() {
+            failures.push(format!("{}: no client could connect", self.workload));
+        }
+        for anomaly in anomalies(&self.violations) {
+            let cases: Vec<_> = self.violations.iter().filter(|(found, _)| *found == anomaly).collect();
+            let summary = format!("{}: {} x {anomaly:?}", self.workload, cases.len());
+            println!("{summary}, first in {:.EVIDENCE_CHARS_MAX$}", cases[0].1);
+            if !permitted.contains(&anomaly) {
+                failures.push(summary);
+            }
+        }
+        failures
+    }
+}

@@ -1,0 +1,90 @@
+//! The interface of a workload, the operations of a history, and the anomalies that a checker can report.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use super::session::{Outcome, Session};
+use crate::dice::Dice;
+
+/// Generates, executes and checks the operations on one *key group*: the keys that share a prefix.
+///
+/// No operation spans two groups. Each group is therefore one linearizable object, and can be checked
+/// independently (locality; Herlihy and Wing, 1990).
+pub(super) trait Workload: Sync {
+    type Input: Debug + Send;
+    type Output: Debug + Send;
+
+    fn name(&self) -> &'static str;
+    /// A random operation. `id` is unique within the key group.
+    fn generate(&self, dice: &mut Dice, id: i64) -> Self::Input;
+    /// An operation that reads the whole key group atomically.
+    fn final_read() -> Self::Input;
+    /// The name under which the report counts `input`.
+    fn label(input: &Self::Input) -> &'static str;
+    fn execute(session: &mut Session, prefix: &str, input: &Self::Input) -> Outcome<Self::Output>;
+    /// Checks one group. The last operation is an acknowledged final read, invoked after all others completed.
+    fn check(history: &[Operation<Self::Input, Self::Output>]) -> Vec<Violation>;
+}
+
+/// One entry of a history. Times are measured from the start of the run, on the test's monotonic clock.
+#[derive(Debug)]
+pub(super) struct Operation<I, O> {
+    #[expect(dead_code, reason = "printed as evidence")]
+    pub(super) node: usize,
+    pub(super) invoked: Duration,
+    pub(super) completed: Duration,
+    pub(super) input: I,
+    pub(super) outcome: Outcome<O>,
+}
+
+impl<I, O> Operation<I, O> {
+    /// An operation of a hand-written history, with times in seconds.
+    pub(super) fn during(invoked: u64, completed: u64, input: I, outcome: Outcome<O>) -> Self {
+        let [invoked, completed] = [invoked, completed].map(Duration::from_secs);
+        Operation { node: 0, invoked, completed, input, outcome }
+    }
+
+    /// Real-time order: whether this operation was acknowledged before `other` was invoked.
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        self.outcome.is_ok() && self.completed < other.invoked
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Anomaly {
+    /// An acknowledged write is missing from the final state.
+    LostWrite,
+    /// A list contains an element twice.
+    DuplicateWrite,
+    /// A write of a rejected transaction is visible (Adya's G1a).
+    AbortedWrite,
+    /// The state contains a write that no operation accounts for.
+    UnexplainedWrite,
+    /// The final state contains some, but not all, writes of a transaction.
+    PartialTransaction,
+    /// A list, or the length that RPUSH returned, contradicts the final order of the list.
+    IncompatibleOrder,
+    /// A transaction's view of a key changed, other than by its own writes.
+    InternalInconsistency,
+    /// The dependency graph has a cycle, so the history is not strictly serializable.
+    Cycle,
+    /// The account balances do not add up.
+    WrongTotal,
+    /// Two increments returned the same value.
+    DuplicateReply,
+    /// A GET returned less than an increment that preceded it.
+    StaleRead,
+    /// A GET returned less than a GET that preceded it.
+    NonMonotonicRead,
+}
+
+/// An anomaly and its evidence.
+pub(super) type Violation = (Anomaly, String);
+
+/// The distinct anomalies among `violations`, in declaration order.
+pub(super) fn anomalies(violations: &[Violation]) -> Vec<Anomaly> {
+    let mut anomalies: Vec<Anomaly> = violations.iter().map(|(anomaly, _)| *anomaly).collect();
+    anomalies.sort_unstable();
+    anomalies.dedup();
+    anomalies
+}
