@@ -31,10 +31,10 @@ BUGS = {
         ("a floor covers another actor's elements", "collections/src/draft.rs", " && place.halves().1 == self.around.actor", ""),
         ("one delivery mark for all ranks", "collections/src/stream/state.rs", "{ self.last.min(seen) }", "{ self.last }"),
     ],
-    ("cluster", "coordinator::tests::transactions coordinator::locks"): [
-        ("an owner unlocks before it has stored", "cluster/src/coordinator/unit.rs", "self.phase = Phase::Holding;", "self.phase = Phase::Holding; self.locks.give_back(cx.shell);"),
-        ("an owner does not finish what it has stored", "cluster/src/coordinator/unit.rs", "Phase::Stored => {}", "Phase::Stored => return Action::Forget,"),
-        ("digests are not compared", "cluster/src/coordinator/commit.rs", " && record.digest() == part.seen", ""),
+    ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
+        ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
+        ("recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
+        ("digests are not compared", "cluster/src/transaction/intent.rs", " && record.digest() == self.seen", ""),
         ("a young one waits for an old one", "cluster/src/coordinator/locks.rs", "Waits::Later => others.all(|other| other >= rank)", "Waits::Later => true"),
     ],
 }  # fmt: skip

@@ -161,8 +161,6 @@ pub enum Verdict {
 pub struct Quorum {
     /// Masks of places, with how many of them must agree.
     sets: [(u8, u8); 2],
-    /// Those of them that cannot be done without, as a mask.
-    required: u8,
     acked: u8,
     failed: u8,
 }
@@ -172,20 +170,14 @@ impl Quorum {
     #[must_use]
     pub fn of(places: u8, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
-        Quorum { sets: [(places, needed), (0, 0)], required: 0, acked: 0, failed: 0 }
+        Quorum { sets: [(places, needed), (0, 0)], acked: 0, failed: 0 }
     }
 
     /// Nothing answered yet; what `self` and `other`, each of one set, ask for must agree.
     #[must_use]
     pub fn and(self, other: Quorum) -> Quorum {
         let ([first, _], [second, _]) = (self.sets, other.sets);
-        Quorum { sets: [first, second], required: 0, acked: 0, failed: 0 }
-    }
-
-    /// The same, and place `index` must be among those that agree.
-    #[must_use]
-    pub fn with(self, index: usize) -> Quorum {
-        Quorum { required: self.required | bit(index), ..self }
+        Quorum { sets: [first, second], acked: 0, failed: 0 }
     }
 
     /// The same, with nothing answered yet.
@@ -257,15 +249,7 @@ impl Quorum {
     #[must_use]
     pub fn is_met_with(&self, more: u8) -> bool {
         let agreed = self.acked | more;
-        self.required & !agreed == 0
-            && self.sets.iter().all(|(places, needed)| (places & agreed).count_ones() >= u32::from(*needed))
-    }
-
-    /// Whether one more answer decides, whoever gives it.
-    #[must_use]
-    pub fn is_one_short(&self) -> bool {
-        let mut pending = (0..8).map(bit).filter(|place| self.pending() & place != 0);
-        self.verdict() == Verdict::Pending && pending.all(|place| self.is_met_with(place))
+        self.sets.iter().all(|(places, needed)| (places & agreed).count_ones() >= u32::from(*needed))
     }
 
     fn places(&self) -> u8 {
@@ -352,35 +336,33 @@ mod tests {
 
     /// Sets as places and how many of them must agree, then who has, then the verdict, and whether one more decides.
     const SETS: &str = "
-        012:1            .   pending yes
-        012:2            .   pending no
-        012:2            1   pending yes
-        012:2            01  met     no
-        012:3            01  pending yes
-        0123:3           01  pending yes
-        0123:3           0   pending no
-        012:2   123:2    1   pending no
-        012:2   123:2    01  pending yes
-        012:2   123:2    0   pending no
-        012:2   123:2    12  met     no
-        012:2   345:2    01  pending no
-        012:2   345:2    014 pending no
-        012:2   345:2    0134 met    no
-        01:1    12:1     1   met     no
-        01:1    12:1     .   pending no
-        01:2    12:5     01  lost    no
+        012:1            .   pending
+        012:2            .   pending
+        012:2            1   pending
+        012:2            01  met
+        012:3            01  pending
+        0123:3           01  pending
+        0123:3           0   pending
+        012:2   123:2    1   pending
+        012:2   123:2    01  pending
+        012:2   123:2    0   pending
+        012:2   123:2    12  met
+        012:2   345:2    01  pending
+        012:2   345:2    014 pending
+        012:2   345:2    0134 met
+        01:1    12:1     1   met
+        01:1    12:1     .   pending
+        01:2    12:5     01  lost
     ";
 
     #[test]
-    fn all_sets_must_agree_and_one_more_answer_may_decide() {
+    fn all_sets_must_agree() {
         let places = |digits: &str| {
             digits.chars().filter_map(|digit| digit.to_digit(10)).fold(0, |mask, digit| mask | 1 << digit)
         };
         for line in SETS.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let words: Vec<&str> = line.split_whitespace().collect();
-            let (sets, [agreed, verdict, decides]) = words.split_at(words.len() - 3) else {
-                panic!("{line}")
-            };
+            let (sets, [agreed, verdict]) = words.split_at(words.len() - 2) else { panic!("{line}") };
             let set = |set: &&str| {
                 let (digits, needed) = set.split_once(':').unwrap();
                 Quorum::of(places(digits), needed.parse().unwrap())
@@ -388,7 +370,6 @@ mod tests {
             let mut quorum = sets.iter().map(set).reduce(Quorum::and).unwrap();
             (0..8).filter(|index| places(agreed) & bit(*index) != 0).for_each(|index| quorum.ack(index));
             assert_eq!(format!("{:?}", quorum.verdict()).to_lowercase(), *verdict, "{line}");
-            assert_eq!(quorum.is_one_short(), *decides == "yes", "{line}");
         }
     }
 }

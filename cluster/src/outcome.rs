@@ -95,6 +95,11 @@ pub enum Failure {
     /// No replica was ready to lead a read-modify-write: a node has just started or failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to lead this yet, try again")]
     NobodyLeads,
+    /// A transaction on the key was interrupted, and too few of the nodes that decide it are reachable. Nothing was done.
+    #[error(
+        "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
+    )]
+    InDoubt,
     /// The node has as many operations in flight as it allows. Nothing was sent.
     #[error("ERR too many operations in flight, try again")]
     Overloaded,

@@ -57,7 +57,7 @@ fuzz_target!(|input: &[u8]| {
             Ok(Message::Purge { bytes }) => passes_on!(bytes, PurgeMessage::decode, PurgeMessage::encode),
             Ok(Message::Channels { bytes, .. }) => passes_on!(bytes, Step::decode, Step::encode),
             Ok(Message::Told { bytes, .. }) => passes_on!(bytes, Answer::decode, Answer::encode),
-            Ok(Message::Unit { bytes, .. }) => passes_on!(bytes, transaction::decode, transaction::encode),
+            Ok(Message::Prepare { bytes, .. }) => passes_on!(bytes, transaction::Intent::decode, transaction::Intent::encode),
             Ok(Message::Topology { bytes }) => merge(&mut topology, bytes),
             _ => {}
         }

@@ -12,7 +12,7 @@ fuzz_target!(|input: &[u8]| {
     let (mut key, name) = (Key::default(), KeyRef::new(0, KEY));
     for bytes in parts(input) {
         match Message::decode(bytes) {
-            Ok(Message::Apply { row, .. } | Message::Change { row, .. } | Message::Entrust { row, .. }) => {
+            Ok(Message::Apply { row, .. } | Message::Change { row, .. }) => {
                 black_box(key.0.covers(&row));
                 key.0.add(&row);
             }

@@ -33,8 +33,8 @@ use crate::client::jobs::{Changed, Job};
 const TRIED_FOR: Duration = Duration::from_secs(2);
 /// And at least so often.
 const TRIES_MIN: usize = 4;
-/// From this try on, reads go to all replicas. A commit may need the agreement of a particular replica, the primary of a
-/// counter, and a quorum read does not repair a replica that it has not asked.
+/// From this try on, reads go to all replicas. A replica that is behind on one key rejects the whole transaction, so the commit may
+/// need a particular replica, and a quorum read does not repair a replica that it has not asked.
 const TRY_READING_ALL: usize = 3;
 /// After so many it is done together with others that hold each other up.
 const TRIES_ALONE: usize = 1;
@@ -404,6 +404,8 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
             return apart(members, error.into()).await;
         }
         if transaction.is_doubtful.get() {
+            // Fresh reads wait for other transactions, which may need these locks.
+            give_back(&cx, held.take()).await;
             is_fresh = true;
             continue;
         }

@@ -259,11 +259,15 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
     out.counters("gyre_read_repairs_total", "Rows sent to replicas that a read found stale.", repairs);
     let retries = sum(|worker| worker.speculative_retries);
     out.counter("gyre_speculative_retries_total", "Reads that asked a further replica for speed.", retries);
-    let rounds = [
-        (&[("kind", "single")][..], sum(|worker| worker.counter_rounds_single)),
-        (&[("kind", "resolved")][..], sum(|worker| worker.counter_rounds_resolved)),
+    let recovered = [
+        (&[("decision", "commit")][..], sum(|worker| worker.recovered_commits)),
+        (&[("decision", "abort")][..], sum(|worker| worker.recovered_aborts)),
     ];
-    out.counters("gyre_increment_rounds_total", "Increments by how many rounds they took.", rounds);
+    out.counters(
+        "gyre_transactions_recovered_total",
+        "Interrupted transactions that this node has decided.",
+        recovered,
+    );
     let many = sum(|worker| worker.siblings_many);
     out.counter("gyre_siblings_many_total", "Writes with a context that left 25 siblings or more.", many);
     let merged = sum(|worker| worker.siblings_merged);

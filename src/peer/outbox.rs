@@ -260,7 +260,7 @@ mod tests {
         if !is_open {
             own.close();
         }
-        let answer = Message::Applied { request: RequestId(1), digest: None };
+        let answer = Message::Applied { request: RequestId(1) };
         outboxes.respond(id, &answer, Hlc::default());
         outboxes.flush();
         // What a closed link gives to read is an error.
@@ -292,7 +292,7 @@ mod tests {
         let version = Version { hlc: Hlc(1), node: 1 };
         let (key, body) = (KeyRef::new(0, b"k"), Body::Value(value));
         let row = Row { key, cell: Cell::Register, version, expiry: None, body };
-        Message::Apply { request: RequestId(1), row, want_digest: false, hints: HintTargets::NONE }
+        Message::Apply { request: RequestId(1), row, hints: HintTargets::NONE }
     }
 
     #[tokio::test]

@@ -3,8 +3,6 @@
 //! A key is a 64-bit hash; two keys of one hash wait for each other needlessly but harmlessly. The table is striped:
 //! a lock or unlock holds one short mutex, which two workers rarely want at once.
 
-use std::sync::atomic::{AtomicU32, Ordering};
-
 use gyre_cluster::coordinator::{Claim, Lock, LockedKey, OpId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -22,8 +20,6 @@ pub struct Waiter {
 /// The keys locked on this node, each with the operations that wait for it, first come first served.
 pub struct KeyLocks {
     stripes: Box<[Mutex<Stripe>]>,
-    /// How many keys of each are withheld: every read asks, and mostly none is.
-    withheld: Box<[AtomicU32]>,
 }
 
 /// The locked keys of a stripe, the first of them in place.
@@ -31,10 +27,7 @@ type Stripe = SmallVec<[(u64, LockedKey<Waiter>); 1]>;
 
 impl Default for KeyLocks {
     fn default() -> Self {
-        KeyLocks {
-            stripes: std::iter::repeat_with(Mutex::default).take(STRIPES).collect(),
-            withheld: std::iter::repeat_with(AtomicU32::default).take(STRIPES).collect(),
-        }
+        KeyLocks { stripes: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
     }
 }
 
@@ -55,37 +48,11 @@ impl KeyLocks {
         let mut stripe = self.stripe(key_hash)?.lock();
         let place = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
         let (_, key) = stripe.get_mut(place)?;
-        if key.is_withheld {
-            self.withheld.get(index(key_hash))?.fetch_sub(1, Ordering::SeqCst);
-        }
         let next = key.pass_on();
         if next.is_none() {
             stripe.swap_remove(place);
         }
         next
-    }
-
-    /// Reads of `key_hash` are to wait until its lock is given up.
-    pub fn withhold(&self, key_hash: u64) {
-        let (Some(stripe), Some(withheld)) = (self.stripe(key_hash), self.withheld.get(index(key_hash)))
-        else {
-            return;
-        };
-        if let Some((_, key)) =
-            stripe.lock().iter_mut().find(|(locked, key)| *locked == key_hash && !key.is_withheld)
-        {
-            key.is_withheld = true;
-            withheld.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
-    /// Whether what has just been read of `key_hash` must not be shown yet.
-    pub fn is_withheld(&self, key_hash: u64) -> bool {
-        let has_it = |stripe: &Mutex<Stripe>| {
-            stripe.lock().iter().any(|(locked, key)| *locked == key_hash && key.is_withheld)
-        };
-        self.withheld.get(index(key_hash)).is_some_and(|withheld| withheld.load(Ordering::SeqCst) > 0)
-            && self.stripe(key_hash).is_some_and(has_it)
     }
 
     fn stripe(&self, key_hash: u64) -> Option<&Mutex<Stripe>> {
@@ -124,16 +91,6 @@ mod tests {
             [Some(waiter(2)), Some(waiter(3)), None]
         );
         assert!(is_taken(&locks, 7, 4), "free again");
-    }
-
-    #[test]
-    fn a_key_is_withheld_until_its_lock_passes_on() {
-        let locks = KeyLocks::default();
-        assert!(is_taken(&locks, 7, 0) && is_taken(&locks, 8, 0) && !is_taken(&locks, 7, 1));
-        locks.withhold(7);
-        assert!(locks.is_withheld(7) && !locks.is_withheld(8));
-        assert_eq!(locks.unlock(7), Some(waiter(1)));
-        assert!(!locks.is_withheld(7));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use gyre_cluster::coordinator::{Shell as _, Ticket};
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_storage::{
-    Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Record, Row, StorageError, Store, UnixMillis, Version,
+    Batch, Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Row, StorageError, Store, UnixMillis, Version,
 };
 
 use crate::peer::link::time_to_store;
@@ -27,7 +27,6 @@ pub const LONG_BYTES: usize = 128 << 10;
 /// A row whose string is [long](LONG_BYTES): of a value, an element, or of very many elements at once.
 pub struct LongRow {
     ticket: Ticket,
-    is_asking: bool,
     db: u8,
     key: Vec<u8>,
     cell: Cell,
@@ -39,12 +38,11 @@ pub struct LongRow {
 }
 
 impl LongRow {
-    /// `row`, if its string is long. What follows the commit is as `is_asking` says in [`super::shell::Applying`].
-    pub fn of(ticket: Ticket, row: &Row<'_>, is_asking: bool, operands: &mut Operands) -> Option<LongRow> {
+    /// `row`, if its string is long.
+    pub fn of(ticket: Ticket, row: &Row<'_>, operands: &mut Operands) -> Option<LongRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LONG_BYTES).then(|| LongRow {
             ticket,
-            is_asking,
             db: row.key.db,
             key: row.key.key.to_vec(),
             cell: row.cell,
@@ -64,8 +62,8 @@ impl LongRow {
         is_own
     }
 
-    /// Commits the row. Answers the record that its key then has, if that is asked for.
-    fn commit(&self, store: &Store) -> Result<Option<Record>, StorageError> {
+    /// Commits the row.
+    fn commit(&self, store: &Store) -> Result<(), StorageError> {
         let key = KeyRef::new(self.db, &self.key);
         let LongRow { cell, version, expiry, .. } = *self;
         let mut batch = store.batch();
@@ -79,8 +77,7 @@ impl LongRow {
         for target in &self.hints {
             store.hint(&mut batch, target.0, key, version);
         }
-        store.commit_patiently(&mut batch)?;
-        if self.is_asking { store.read_versions(key).map(Some) } else { Ok(None) }
+        store.commit_patiently(&mut batch)
     }
 }
 
@@ -105,7 +102,7 @@ pub async fn moving<T>(
                 Ticket::Peer { link, request, .. } | Ticket::Accepted { link, request, .. } => {
                     turn.shell.respond(link, &Message::Underway { request });
                 }
-                Ticket::Nobody => {}
+                Ticket::Transaction(_) | Ticket::Nobody => {}
             });
         }
     }
@@ -132,15 +129,28 @@ pub async fn store(worker: Rc<Worker>, row: LongRow) {
         storekeeping::look(worker.node());
     }
     worker.step(|turn| match result {
-        Ok(Some(record)) => turn.core.local_record(turn.shell, turn.now, ticket, Some(record)),
-        Ok(None) if turn.node.store.is_behind_change(hash, clock) => {
+        Ok(()) if turn.node.store.is_behind_change(hash, clock) => {
             turn.core.applied_behind_change(turn.shell, turn.now, ticket);
         }
         result => {
-            let stored = result.map(|_| ()).map_err(|error| reason(&error));
+            let stored = result.map_err(|error| reason(&error));
             turn.core.applied(turn.shell, turn.now, ticket, stored);
         }
     });
+}
+
+/// Commits `batch`, a long entry of the transaction log, in turn with long rows, and tells the coordinator.
+pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
+    let store = Arc::clone(&worker.node().store);
+    let turn = worker.node().long_rows.lock().await;
+    let result = blocking(move || store.commit_patiently(&mut batch)).await;
+    drop(turn);
+    if let Err(error) = &result {
+        storekeeping::log(error, "commit");
+        storekeeping::look(worker.node());
+    }
+    worker
+        .step(|turn| turn.core.applied(turn.shell, turn.now, ticket, result.map_err(|error| reason(&error))));
 }
 
 #[cfg(test)]
@@ -159,8 +169,9 @@ mod tests {
         let version = Version { hlc: Hlc(5), node: 1 };
         let (key, body) = (KeyRef::new(0, b"set"), Body::Value(&patch.into_bytes()));
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body };
-        let long = LongRow::of(Ticket::Nobody, &row, true, &mut Operands::default()).unwrap();
-        let record = long.commit(&store).unwrap().unwrap();
+        let long = LongRow::of(Ticket::Nobody, &row, &mut Operands::default()).unwrap();
+        long.commit(&store).unwrap();
+        let record = store.read(key).unwrap();
         assert_eq!(record.elements().map(|elements| elements.len(Kind::Set)), Some(9));
     }
 }

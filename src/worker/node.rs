@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::{Input, Status};
 use gyre_cluster::coordinator::Statistics;
+use gyre_cluster::coordinator::TransactionTable;
 use gyre_cluster::gossip::{About, StoreState};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
@@ -44,6 +45,8 @@ pub struct Node {
     pub actor: u64,
     /// See [`CoordinatorConfig::pusher`](gyre_cluster::coordinator::CoordinatorConfig).
     pub pusher: Arc<AtomicU64>,
+    /// The transactions that this node has not finished, those from before its start included.
+    pub transactions: Arc<TransactionTable>,
     /// Random, drawn at this start: tells a node that dials itself from two nodes of one id.
     pub instance: u128,
     /// The settings, replaced as a whole by CONFIG SET.
@@ -139,8 +142,11 @@ impl Node {
         let nonce = murmur3_128(
             &[id.0.to_be_bytes(), identity.incarnation().to_be_bytes(), started_at.0.to_be_bytes()].concat(),
         );
+        let transactions = TransactionTable::load(store.transaction_log()?)
+            .map_err(|_| StorageError::Damaged { what: "the transaction log does not parse".into() })?;
         Ok(Node {
             id,
+            transactions: Arc::new(transactions),
             identity,
             actor: rand::random(),
             pusher: Arc::new(AtomicU64::new(rand::random())),

@@ -15,7 +15,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
-use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, SlotSet, Store, Version};
+use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, Version};
 use slab::Slab;
 use tokio::sync::oneshot;
 
@@ -88,19 +88,17 @@ pub struct DiskRead {
 pub struct Applying {
     /// What the coordinator calls it.
     pub ticket: Ticket,
-    /// It is a row whose key is to be read back.
-    pub is_asking: bool,
     /// Of a string or a deletion the hash of its key, and its clock.
     pub string: Option<(u64, Hlc)>,
 }
 
 impl Applying {
     /// What is neither a row nor waited for.
-    const REST: Applying = Applying { ticket: Ticket::Nobody, is_asking: false, string: None };
+    const REST: Applying = Applying { ticket: Ticket::Nobody, string: None };
 
-    fn row(ticket: Ticket, row: &Row<'_>, is_asking: bool) -> Applying {
+    fn row(ticket: Ticket, row: &Row<'_>) -> Applying {
         let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        Applying { ticket, is_asking, string }
+        Applying { ticket, string }
     }
 }
 
@@ -130,6 +128,8 @@ pub struct Shell {
     pub counts: Vec<(Ticket, SlotSet)>,
     /// Rows with long strings, to be stored.
     pub long_rows: Vec<LongRow>,
+    /// Long entries of the transaction log, each in a batch of its own.
+    pub long_log_entries: Vec<(Ticket, Batch)>,
     /// Deletion horizons to make durable.
     pub horizons: Vec<(Ticket, Databases, Version)>,
     /// What is to be sent to peers.
@@ -143,7 +143,7 @@ impl Shell {
     pub fn new(worker: usize, node: Arc<Node>) -> Shell {
         Shell {
             worker,
-            batch: node.store.batch(),
+            batch: node.store.batch().of_actor(node.actor),
             applying: Vec::new(),
             finished: Vec::new(),
             locked: Vec::new(),
@@ -154,6 +154,7 @@ impl Shell {
             scans: Vec::new(),
             counts: Vec::new(),
             long_rows: Vec::new(),
+            long_log_entries: Vec::new(),
             horizons: Vec::new(),
             outboxes: Outboxes::default(),
             tasks: Slab::new(),
@@ -206,8 +207,8 @@ pub fn link_to_fill(ticket: Ticket) -> Option<LinkId> {
 pub fn wants_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
-        Ticket::Peer { answer, .. } => matches!(answer, PeerAnswer::Digested | PeerAnswer::AppliedWithDigest),
-        Ticket::Op(_) | Ticket::Accepted { .. } | Ticket::Nobody => false,
+        Ticket::Peer { answer, .. } => answer == PeerAnswer::Digested,
+        Ticket::Op(_) | Ticket::Accepted { .. } | Ticket::Transaction(_) | Ticket::Nobody => false,
     }
 }
 
@@ -251,19 +252,11 @@ impl coordinator::Shell for Shell {
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        if let Some(long) = LongRow::of(ticket, row, false, &mut self.outboxes.operands) {
+        if let Some(long) = LongRow::of(ticket, row, &mut self.outboxes.operands) {
             return self.long_rows.push(long);
         }
         self.batch.push(row);
-        self.applying.push(Applying::row(ticket, row, false));
-    }
-
-    fn apply_and_read(&mut self, ticket: Ticket, row: &Row<'_>) {
-        if let Some(long) = LongRow::of(ticket, row, true, &mut self.outboxes.operands) {
-            return self.long_rows.push(long);
-        }
-        self.batch.push_asking(row);
-        self.applying.push(Applying::row(ticket, row, true));
+        self.applying.push(Applying::row(ticket, row));
     }
 
     fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
@@ -280,6 +273,20 @@ impl coordinator::Shell for Shell {
         self.applying.push(Applying::REST);
     }
 
+    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+        if value.is_some_and(|value| value.len() >= LONG_BYTES) {
+            let mut batch = self.node.store.batch();
+            batch.log(key, value);
+            return self.long_log_entries.push((ticket, batch));
+        }
+        self.batch.log(key, value);
+        self.applying.push(Applying { ticket, ..Applying::REST });
+    }
+
+    fn is_complete(&self, slot: Slot) -> bool {
+        self.node.store.is_complete(slot)
+    }
+
     fn lend(&mut self, string: &Arc<Vec<u8>>) {
         if string.len() >= LONG_BYTES {
             self.outboxes.operands.lend(Bytes::from_owner(Lent(Arc::clone(string))));
@@ -294,7 +301,7 @@ impl coordinator::Shell for Shell {
         let read = if wants_versions(ticket) { Store::try_read_versions } else { Store::try_read };
         let is_for_later = link_to_fill(ticket).is_some_and(|link| !self.outboxes.has_room_back(link));
         match if is_for_later { Ok(None) } else { read(&self.node.store, key) } {
-            Ok(Some(record)) if !self.node.locks.is_withheld(key.hash64()) => {
+            Ok(Some(record)) => {
                 self.found = Found::Bytes(record.assembled_bytes());
                 Some(record)
             }
@@ -332,10 +339,6 @@ impl coordinator::Shell for Shell {
             }
             other => other,
         }
-    }
-
-    fn withhold(&mut self, key_hash: u64) {
-        self.node.locks.withhold(key_hash);
     }
 
     fn unlock(&mut self, key_hash: u64) {

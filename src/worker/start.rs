@@ -61,12 +61,21 @@ async fn run(
     let config = node.config.load_full();
     let timeout = Duration::from_millis(config.request_timeout_ms);
     let stall_timeout = Duration::from_millis(config.stall_timeout_ms);
-    let pusher = Arc::clone(&node.pusher);
-    let core_config =
-        CoordinatorConfig { timeout, stall_timeout, pusher, ..CoordinatorConfig::new(node.id, node.actor) };
+    let (pusher, transactions) = (Arc::clone(&node.pusher), Arc::clone(&node.transactions));
+    let core_config = CoordinatorConfig {
+        timeout,
+        stall_timeout,
+        pusher,
+        transactions,
+        ..CoordinatorConfig::new(node.id, node.actor)
+    };
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().requests));
     core.begin_at(node.routed_since());
+    // The first worker has the control plane, and no links for requests.
+    if index == 1 {
+        core.recover_transactions(node.now());
+    }
     let worker = Worker::new(index, node, core, clients);
     spawn_local(Rc::clone(&worker).end_turns());
     spawn_local(tick(Rc::clone(&worker)));

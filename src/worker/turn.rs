@@ -4,11 +4,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::coordinator::{Ticket, WITHHELD_FOR_MAX};
-use gyre_cluster::key::KeyBuf;
+use gyre_cluster::coordinator::Ticket;
 use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::Databases;
-use gyre_storage::{Extent, KeyRef, ReadBack, Record, SlotSet, StorageError, TOUCHED_MAX};
+use gyre_storage::{Extent, Record, SlotSet, StorageError, TOUCHED_MAX};
 
 use crate::worker::shell::{Applying, DiskRead, session_of, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
@@ -16,8 +15,6 @@ use crate::worker::{Turn, Worker, long, storekeeping};
 
 /// How often a turn delivers and commits before it flushes, while answers make new requests go on.
 const ROUNDS_MAX: usize = 64;
-/// How often a read that waits for a transaction looks whether that has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// One thread is given as many reads as take so long.
 const READS_TOGETHER_FOR: Duration = Duration::from_micros(300);
 
@@ -105,7 +102,7 @@ impl Worker {
 
     /// Starts on the blocking pool what this turn could not answer from memory.
     fn go_to_disk(self: &Rc<Self>) {
-        let (reads, scans, counts, long_rows, horizons) = {
+        let (reads, scans, counts, long_rows, long_log_entries, horizons) = {
             let shell = &mut self.state.borrow_mut().shell;
             let shell = &mut *shell;
             (
@@ -113,6 +110,7 @@ impl Worker {
                 std::mem::take(&mut shell.scans),
                 std::mem::take(&mut shell.counts),
                 std::mem::take(&mut shell.long_rows),
+                std::mem::take(&mut shell.long_log_entries),
                 std::mem::take(&mut shell.horizons),
             )
         };
@@ -139,6 +137,9 @@ impl Worker {
         }
         for row in long_rows {
             tokio::task::spawn_local(long::store(Rc::clone(self), row));
+        }
+        for (ticket, batch) in long_log_entries {
+            tokio::task::spawn_local(long::log(Rc::clone(self), ticket, batch));
         }
         for (ticket, databases, version) in horizons {
             tokio::task::spawn_local(set_horizon(Rc::clone(self), ticket, databases, version));
@@ -174,22 +175,13 @@ fn commit(turn: &mut Turn<'_>) {
     let result = turn.node.store.commit(&mut turn.shell.batch);
     turn.node.waits.committed(&turn.node.store, turn.now.wall, touched);
     storekeeping::look(turn.node);
-    let mut read_back = turn.shell.batch.take_read_back().into_iter();
     let mut applying = std::mem::take(&mut turn.shell.applying);
     let is_behind = |(hash, clock)| result.is_ok() && turn.node.store.is_behind_change(hash, clock);
-    for Applying { ticket, is_asking, string } in applying.drain(..) {
-        match is_asking.then(|| read_back.next()).flatten() {
-            Some(ReadBack::Record(record)) => {
-                turn.core.local_record(turn.shell, turn.now, ticket, Some(record));
-            }
-            Some(ReadBack::Unknown { db, key }) => {
-                let key = KeyBuf::of(KeyRef::new(db, &key));
-                turn.shell.disk_reads.push(DiskRead { ticket, key });
-            }
-            None if ticket != Ticket::Nobody && string.is_some_and(is_behind) => {
-                turn.core.applied_behind_change(turn.shell, turn.now, ticket);
-            }
-            None => turn.core.applied(turn.shell, turn.now, ticket, result.as_ref().copied().map_err(reason)),
+    for Applying { ticket, string } in applying.drain(..) {
+        if ticket != Ticket::Nobody && string.is_some_and(is_behind) {
+            turn.core.applied_behind_change(turn.shell, turn.now, ticket);
+        } else {
+            turn.core.applied(turn.shell, turn.now, ticket, result.as_ref().copied().map_err(reason));
         }
     }
     if turn.shell.applying.is_empty() {
@@ -238,34 +230,11 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
             for (read, found) in found {
                 match found {
                     Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
-                    found => show(turn, read, found.flatten()),
+                    found => turn.core.local_record(turn.shell, turn.now, read.ticket, found.flatten()),
                 }
             }
         });
     }
-}
-
-/// Hands in what was `found` on the disk, once its key is not withheld.
-fn show(turn: &mut Turn<'_>, read: DiskRead, found: Option<Record>) {
-    match found {
-        Some(record) if turn.node.locks.is_withheld(read.key.key().hash64()) => {
-            tokio::task::spawn_local(show_later(Rc::clone(turn.worker), read, record));
-        }
-        found => turn.core.local_record(turn.shell, turn.now, read.ticket, found),
-    }
-}
-
-/// `record` may have rows of a transaction that too few nodes have stored yet.
-async fn show_later(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead, record: Record) {
-    let (node, begun) = (worker.node(), Instant::now());
-    let record = loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let newer = node.store.try_read(key.key()).ok().flatten();
-        if !node.locks.is_withheld(key.key().hash64()) || begun.elapsed() > WITHHELD_FOR_MAX {
-            break newer.unwrap_or(record);
-        }
-    };
-    worker.step(|turn| turn.core.local_record(turn.shell, turn.now, ticket, Some(record)));
 }
 
 /// The key has a large collection. Who does not wait for it is told, and next time it is in memory, if there is room.
@@ -276,9 +245,9 @@ async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
         noted(blocking(move || store.warm(key.key())).await, "load a large collection");
         return;
     }
-    let read = blocking(move || (noted(store.read(key.key()), "read from disk"), key));
-    let (found, key) = long::moving(&worker, ticket, || true, read).await;
-    worker.step(|turn| show(turn, DiskRead { ticket, key }, found));
+    let read = blocking(move || noted(store.read(key.key()), "read from disk"));
+    let found = long::moving(&worker, ticket, || true, read).await;
+    worker.step(|turn| turn.core.local_record(turn.shell, turn.now, ticket, found));
 }
 
 async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {

@@ -22,7 +22,6 @@ use crate::encode::{
 use crate::family::Family;
 use crate::hints::{self, Hint};
 use crate::key::{KeyRef, Slot};
-use crate::record::Record;
 use crate::row::{Body, Cell, Row};
 use crate::version::{Hlc, Version};
 
@@ -41,7 +40,6 @@ const TAG_DELETE_FAMILY: u8 = 4;
 struct Staged {
     hash: u64,
     is_known: bool,
-    is_asking: bool,
     begun: Begun,
     /// It stands among the patches.
     is_patch: bool,
@@ -70,26 +68,10 @@ pub(crate) struct StagedRow<'a> {
     pub(crate) hash: u64,
     /// What the cache knew when it began.
     pub(crate) begun: Begun,
-    /// Whether it is to be read back.
-    pub(crate) is_asking: bool,
     /// Its row key.
     pub(crate) key: &'a [u8],
     /// Its row value.
     pub(crate) value: &'a [u8],
-}
-
-/// What a key holds after the commit of a row that was pushed with [`Batch::push_asking`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReadBack {
-    /// Its record.
-    Record(Record),
-    /// The memory does not know: read this key.
-    Unknown {
-        /// The database.
-        db: u8,
-        /// The key.
-        key: Vec<u8>,
-    },
 }
 
 /// Rows to be committed together. A worker owns one and reuses it turn after turn.
@@ -110,8 +92,7 @@ pub struct Batch {
     marks: Vec<Slot>,
     count: u32,
     newest: Hlc,
-    /// What the rows that ask were told by the last commit, in their order.
-    read_back: Vec<ReadBack>,
+    actor: Option<u64>,
     /// Where cache entries are put together, so that a commit allocates nothing else.
     scratch: Vec<u8>,
 }
@@ -129,7 +110,7 @@ impl Default for Batch {
             marks: Vec::new(),
             count: 0,
             newest: Hlc::ZERO,
-            read_back: Vec::new(),
+            actor: None,
             scratch: Vec::new(),
         }
     }
@@ -144,20 +125,14 @@ impl Batch {
     /// Adds `row`, and its entry in the expiry index if it, or one of its siblings, expires and is not swept. An older string of the same
     /// key that was added just before goes.
     pub fn push(&mut self, row: &Row<'_>) {
-        self.stage(row, false);
+        self.stage(row);
         self.push_string(row, |string| Arc::new(string.to_vec()));
     }
 
     /// As [`Batch::push`], of a row whose string is `string`, so that a long one is not copied.
     pub fn push_shared(&mut self, row: &Row<'_>, string: SharedString) {
-        self.stage(row, false);
+        self.stage(row);
         self.push_string(row, |_| string);
-    }
-
-    /// As [`Batch::push`], and the commit reads the row's key back: see [`Batch::take_read_back`].
-    pub fn push_asking(&mut self, row: &Row<'_>) {
-        self.stage(row, true);
-        self.push_string(row, |string| Arc::new(string.to_vec()));
     }
 
     /// Sees to it that the string of `row` is stored if that has no room for it.
@@ -178,8 +153,7 @@ impl Batch {
             return;
         };
         // Else more belongs to it: an entry in the expiry index, a hint, parts.
-        let is_alone =
-            !last.is_patch && !last.is_asking && last.end == self.data.len() && self.long.is_empty();
+        let is_alone = !last.is_patch && last.end == self.data.len() && self.long.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
         };
@@ -191,7 +165,7 @@ impl Batch {
         }
     }
 
-    fn stage(&mut self, row: &Row<'_>, is_asking: bool) {
+    fn stage(&mut self, row: &Row<'_>) {
         let hash = row.key.hash64();
         self.drop_superseded(row, hash);
         let at = self.data.len();
@@ -206,18 +180,7 @@ impl Batch {
             self.put_row(row)
         };
         let (is_known, begun) = (false, Begun::default());
-        self.staged.push(Staged {
-            hash,
-            is_known,
-            is_asking,
-            begun,
-            is_patch,
-            at,
-            key_at,
-            key_end,
-            value_at,
-            end,
-        });
+        self.staged.push(Staged { hash, is_known, begun, is_patch, at, key_at, key_end, value_at, end });
         self.newest = self.newest.max(row.version.hlc);
         self.put_due(row);
     }
@@ -273,16 +236,6 @@ impl Batch {
         self.marks.push(slot);
     }
 
-    /// What the keys of the rows that asked hold, in the order they were pushed, as the last commit found them. Empty if
-    /// it failed.
-    pub fn take_read_back(&mut self) -> Vec<ReadBack> {
-        std::mem::take(&mut self.read_back)
-    }
-
-    pub(crate) fn put_read_back(&mut self, read_back: Vec<ReadBack>) {
-        self.read_back = read_back;
-    }
-
     /// How many rows it has.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -327,6 +280,26 @@ impl Batch {
         self.scratch.shrink_to(RETAINED_BYTES_MAX);
         self.count = 0;
         self.newest = Hlc::ZERO;
+    }
+
+    /// Sets entry `key` of the [transaction log](crate::Store::transaction_log) to `value`, or deletes it.
+    pub fn log(&mut self, key: &[u8], value: Option<&[u8]>) {
+        match value {
+            Some(value) => self.put(Family::Transactions, key, value),
+            None => self.delete(Family::Transactions, key),
+        }
+    }
+
+    /// Names the actor of this process. If the disk has no room for the batch, the store keeps the counter and sibling rows of
+    /// that actor, and writes them when there is room.
+    #[must_use]
+    pub fn of_actor(mut self, actor: u64) -> Batch {
+        self.actor = Some(actor);
+        self
+    }
+
+    pub(crate) fn actor(&self) -> Option<u64> {
+        self.actor
     }
 
     /// Adds a document to the meta family.
@@ -395,7 +368,6 @@ impl Batch {
 
     /// Begins each row in `cache`.
     pub(crate) fn begin(&mut self, cache: &RowCache) {
-        self.read_back.clear();
         for staged in &mut self.staged {
             staged.is_known = cache.knows(staged.hash);
         }
@@ -419,7 +391,7 @@ impl Batch {
             let data = if staged.is_patch { patches } else { data };
             let key = data.get(staged.key_at..staged.key_end).unwrap_or_default();
             let value = data.get(staged.value_at..staged.end).unwrap_or_default();
-            StagedRow { hash: staged.hash, begun: staged.begun, is_asking: staged.is_asking, key, value }
+            StagedRow { hash: staged.hash, begun: staged.begun, key, value }
         };
         (&mut self.scratch, self.staged.chunks(at_a_time).map(move |rows| rows.iter().map(row)))
     }

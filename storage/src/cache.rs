@@ -174,12 +174,6 @@ impl RowCache {
         Lookup::Miss(MissTicket { quiet_at: (begun == group.done.load(Ordering::SeqCst)).then_some(begun) })
     }
 
-    /// The record of `key`, which hashes to `hash`, if it has an entry. Counts as no look.
-    pub(crate) fn peek(&self, key: KeyRef<'_>, hash: u64) -> Option<Record> {
-        let stripe = self.stripes[GroupAt::of(hash).stripe].lock();
-        stripe.table.find(hash, |entry| entry.is_of(key)).map(Entry::record)
-    }
-
     /// Looks the entries of up to [`TOUCHED_MAX`] keys, by their hashes, up for nothing but to have them in the processor's
     /// cache: looks one after the other each wait for memory three times, these wait together. That takes their locks all at
     /// once before the first look, since a processor reads nothing ahead across the taking of a lock; those that are not free

@@ -15,11 +15,20 @@ pub(crate) enum Family {
     Tree = 4,
     /// Which segments have rows that their tree does not count yet.
     Dirty = 5,
+    /// The transaction log: intents and records of transactions that are not finished, by transaction id.
+    Transactions = 6,
 }
 
 impl Family {
-    pub(crate) const ALL: [Family; 6] =
-        [Family::Rows, Family::Expiry, Family::Meta, Family::Hints, Family::Tree, Family::Dirty];
+    pub(crate) const ALL: [Family; 7] = [
+        Family::Rows,
+        Family::Expiry,
+        Family::Meta,
+        Family::Hints,
+        Family::Tree,
+        Family::Dirty,
+        Family::Transactions,
+    ];
 
     /// The column family's name.
     #[cfg(feature = "rocksdb")]
@@ -31,6 +40,7 @@ impl Family {
             Family::Hints => "hints",
             Family::Tree => "tree",
             Family::Dirty => "dirty",
+            Family::Transactions => "transactions",
         }
     }
 }

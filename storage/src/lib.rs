@@ -34,7 +34,7 @@ mod usage;
 pub mod varint;
 pub mod version;
 
-pub use batch::{Batch, ReadBack, SharedString};
+pub use batch::{Batch, SharedString};
 pub use census::KeyCount;
 pub use changes::{Change, Changes};
 pub use elements::{

@@ -44,6 +44,7 @@ mod large;
 mod mend;
 mod purge;
 mod sweep;
+mod transactions;
 mod tree;
 mod weigh;
 

@@ -12,6 +12,7 @@ use super::context::Context;
 use super::locks::{Claim, Lock, Waits};
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::shell::{LinkId, OpId, Shell, Ticket, Wanted};
+use crate::level::{Consistency, Quorums};
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
@@ -22,15 +23,14 @@ const READING: u8 = 1;
 const STORING: u8 = 2;
 
 impl Coordinator {
-    /// Stores `row`, which `leader` asks for by `link`, if the record of its key has the digest `made_from`; or holds it. The change was asked for
-    /// at `asked_at`.
+    /// Stores `row`, which `leader` asks for by `link`, if the record of its key is what `offer` expects; or holds it.
     pub(super) fn accept(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
         leader: NodeId,
         (link, request): (LinkId, RequestId),
-        (asked_at, made_from, holds): (Hlc, u64, bool),
+        (mut offer, holds): (Offer, bool),
         row: &Row<'_>,
     ) {
         let replicas = self.env.ring.replicas(row.key.slot());
@@ -39,7 +39,6 @@ impl Coordinator {
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock = if self.overload().is_some() { Lock::Refused } else { shell.lock(key_hash, op, claim) };
         let cx = &mut Context::new(&mut self.env, shell, now, op, row.key);
-        let mut offer = Offer { version: row.version, asked_at, made_from, is_newest: false };
         let look = match lock {
             Lock::Taken => offer.look(cx, link),
             Lock::Queued => Look::Later,
@@ -50,7 +49,7 @@ impl Coordinator {
             Look::Same if !holds => return shell.apply(Ticket::Accepted { link, request, key_hash }, row),
             Look::Same => shell.respond(link, &Message::Held { request, held: op.request(0) }),
             Look::Later => {}
-            Look::Stored | Look::Apart => {
+            Look::Stored | Look::Apart | Look::InDoubt => {
                 if lock == Lock::Taken {
                     shell.unlock(key_hash);
                 }
@@ -58,9 +57,11 @@ impl Coordinator {
             }
         }
         let value = match row.body {
-            Body::Value(value) => Some((shell.keep(value), None)),
-            Body::Formed(form, value) => Some((shell.keep(value), Some(form))),
-            _ => None,
+            Body::Value(value) => HeldBody::String(shell.keep(value), None),
+            Body::Formed(form, value) => HeldBody::String(shell.keep(value), Some(form)),
+            Body::Tombstone => HeldBody::Fixed(Body::Tombstone),
+            Body::Counter { base, sum } => HeldBody::Fixed(Body::Counter { base, sum }),
+            Body::Siblings { base, set } => HeldBody::Siblings(base, shell.keep(set)),
         };
         let accept = AcceptOp {
             leader,
@@ -89,11 +90,9 @@ impl Coordinator {
         held: RequestId,
         is_decided: bool,
     ) {
-        let called_off = || self.operations.asked_for(link, request).unwrap_or_default();
-        let op = if held == RequestId::NONE { called_off() } else { OpId::of_request(held).0 };
+        let op = OpId::of_request(held).0;
         let phase = self.operations.get(op).and_then(|in_flight| match &in_flight.operation {
             AnyOperation::Accept(accept) if accept.link == link => Some(accept.phase),
-            AnyOperation::Unit(unit) if unit.is_of(link) => Some(Phase::Holding),
             _ => None,
         });
         match phase {
@@ -121,23 +120,30 @@ enum Look {
     /// It holds the row: the message has come twice.
     Stored,
     Apart,
+    /// A transaction on the key is in doubt here.
+    InDoubt,
     /// It needs the disk.
     Later,
 }
 
 /// A row that may be accepted.
 #[derive(Clone, Copy, Debug)]
-struct Offer {
+pub(super) struct Offer {
     version: Version,
     /// When the change was asked for.
     asked_at: Hlc,
     /// The digest of what it was made from.
     made_from: u64,
+    quorums: Quorums,
     /// Whether no change is in doubt that is as new. Else the next try is stamped after it.
     is_newest: bool,
 }
 
 impl Offer {
+    pub(super) fn new(version: Version, asked_at: Hlc, made_from: u64, quorums: Quorums) -> Offer {
+        Offer { version, asked_at, made_from, quorums, is_newest: false }
+    }
+
     /// Looks at the key for whoever asks by `link`.
     fn look(&mut self, cx: &mut Context<'_>, link: LinkId) -> Look {
         let (key_hash, asked_at) = (cx.key.hash64(), self.asked_at);
@@ -146,8 +152,12 @@ impl Offer {
             cx.shell.respond(link, &Message::TakeOver { key_hash, asked_at });
             return Look::Apart;
         }
+        if let Some(reason) = cx.env.config.transactions.conflict(key_hash, true, self.quorums, cx.now.mono) {
+            return if reason == Reason::InDoubt { Look::InDoubt } else { Look::Apart };
+        }
         self.is_newest = cx.shell.begin_change(cx.key, self.version);
-        cx.read_here(READING, Wanted::Versions).map_or(Look::Later, |record| self.compare(&record))
+        cx.read_here(READING, Wanted::Versions, Consistency::One)
+            .map_or(Look::Later, |record| self.compare(&record))
     }
 
     fn compare(self, record: &Record) -> Look {
@@ -163,13 +173,17 @@ impl Offer {
 pub(super) fn answer(request: RequestId, content: &Content) -> Message<'static> {
     match *content {
         Content::Refused(reason) => Message::Failed { request, reason },
-        _ => Message::Applied { request, digest: None },
+        _ => Message::Applied { request },
     }
 }
 
 /// The answer where nothing is to be stored.
 fn refusal(request: RequestId, look: Look) -> Message<'static> {
-    if look == Look::Stored { Message::Applied { request, digest: None } } else { Message::Apart { request } }
+    match look {
+        Look::Stored => Message::Applied { request },
+        Look::InDoubt => Message::Failed { request, reason: Reason::InDoubt },
+        _ => Message::Apart { request },
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,6 +192,14 @@ enum Phase {
     /// Waiting for the leader's word.
     Holding,
     Storing,
+}
+
+/// The body of a row that outlives the buffer it arrived in.
+#[derive(Debug)]
+enum HeldBody {
+    String(Bytes, Option<Form>),
+    Siblings(Version, Bytes),
+    Fixed(Body<'static>),
 }
 
 #[derive(Debug)]
@@ -189,8 +211,7 @@ pub(crate) struct AcceptOp {
     holds: bool,
     cell: Cell,
     expiry: Option<UnixMillis>,
-    /// `None` is a deletion.
-    value: Option<(Bytes, Option<Form>)>,
+    value: HeldBody,
     phase: Phase,
     is_locked: bool,
 }
@@ -199,7 +220,7 @@ impl AcceptOp {
     fn looked(&mut self, cx: &mut Context<'_>, look: Look) -> Action {
         match look {
             Look::Later => Action::Wait,
-            Look::Stored | Look::Apart => self.end(cx, &refusal(self.request, look)),
+            Look::Stored | Look::Apart | Look::InDoubt => self.end(cx, &refusal(self.request, look)),
             Look::Same if !self.holds => self.store(cx),
             Look::Same => {
                 self.phase = Phase::Holding;
@@ -211,7 +232,11 @@ impl AcceptOp {
 
     fn store(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Storing;
-        let body = self.value.as_ref().map_or(Body::Tombstone, |(value, form)| Body::string(value, *form));
+        let body = match &self.value {
+            HeldBody::String(value, form) => Body::string(value, *form),
+            HeldBody::Siblings(base, set) => Body::Siblings { base: *base, set },
+            HeldBody::Fixed(body) => *body,
+        };
         let (version, expiry) = (self.offer.version, self.expiry);
         let row = Row { key: cx.key, cell: self.cell, version, expiry, body };
         cx.shell.apply(Ticket::Op(cx.op.request(STORING)), &row);
@@ -257,7 +282,7 @@ impl Operation for AcceptOp {
                 self.looked(cx, self.offer.compare(&record))
             }
             Content::Refused(Reason::Large) => self.end(cx, &Message::Apart { request: self.request }),
-            content @ (Content::Applied { .. } | Content::Overtaken { .. } | Content::Refused(_)) => {
+            content @ (Content::Applied | Content::Overtaken { .. } | Content::Refused(_)) => {
                 self.end(cx, &answer(self.request, &content))
             }
             _ => Action::Wait,

@@ -12,10 +12,11 @@ use super::replicas::Replicas;
 use super::shell::{OpId, Shell, Ticket, Wanted};
 use super::statistics::Statistics;
 use super::timers::Timers;
+use super::transaction::{Housekeeping, TransactionTable};
 use crate::clock::HybridClock;
 use crate::gossip::StoreState;
 use crate::latency::Latency;
-use crate::level::Quorum;
+use crate::level::{Level, Quorum};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -34,6 +35,8 @@ pub struct CoordinatorConfig {
     /// Under which name this node pushes elements into lists: all of its workers share it. It is new after every start, and after every change
     /// that may be stored elsewhere but not here: a [floor](gyre_storage::Elements::floor_above) says that all was seen that has this name.
     pub pusher: Arc<AtomicU64>,
+    /// The node's unfinished transactions: all of its workers share them.
+    pub transactions: Arc<TransactionTable>,
     /// How long a read, a write, a read-modify-write, or reading the clocks for a FLUSHDB may take.
     pub timeout: Duration,
     /// How long a link on which nothing moves though something is due is waited for. New operations pass a peer over after
@@ -58,6 +61,7 @@ impl CoordinatorConfig {
             node,
             actor,
             pusher: Arc::new(AtomicU64::new(actor)),
+            transactions: Arc::default(),
             timeout: Duration::from_secs(2),
             stall_timeout: Duration::from_millis(800),
             scan_timeout: Duration::from_secs(10),
@@ -73,6 +77,10 @@ pub(crate) struct Environment {
     pub(crate) config: CoordinatorConfig,
     pub(crate) clock: Arc<HybridClock>,
     pub(crate) ring: Arc<Ring>,
+    /// Since which epoch requests have gone by that ring.
+    pub(crate) epoch: u64,
+    /// What peers ask by an earlier epoch is rejected.
+    pub(crate) fence: u64,
     /// By which peers may still ask, until a fence stands ([`super::fence`]).
     pub(crate) former_ring: Option<Arc<Ring>>,
     /// How it is with this node's store. If that has failed it holds nothing that counts, and others stand in for it.
@@ -81,6 +89,7 @@ pub(crate) struct Environment {
     pub(crate) latency: Latency,
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
+    pub(crate) housekeeping: Housekeeping,
     /// The last read-modify-write that waits for the lock of a key, by the key's hash: others may [join](super::modify) it.
     pub(crate) waiting: HashTable<(u64, OpId)>,
     /// Operations that have ended with one they had joined, to be told.
@@ -101,11 +110,14 @@ impl Environment {
             config,
             clock,
             ring,
+            epoch: 0,
+            fence: 0,
             former_ring: None,
             store: StoreState::Well,
             peers: Peers::default(),
             latency: Latency::default(),
             statistics: Statistics::default(),
+            housekeeping: Housekeeping::default(),
             waiting: HashTable::new(),
             ended: Vec::new(),
         };
@@ -189,19 +201,24 @@ impl<'a> Context<'a> {
         node == self.env.config.node
     }
 
-    /// Reads the key in this node's store. `None`: the record will come as a response.
-    pub(crate) fn read_here(&mut self, round: u8, wanted: Wanted) -> Option<Record> {
+    /// Reads the key in this node's store, for a read at `level`. `None`: the record will come as a response.
+    pub(crate) fn read_here(&mut self, round: u8, wanted: Wanted, level: impl Into<Level>) -> Option<Record> {
         let request = self.op.request(round);
         let ticket = match wanted {
             Wanted::Record => Ticket::Op(request),
             Wanted::Versions => Ticket::Versions(request),
         };
-        self.shell.read(ticket, self.key)
+        self.env.read_committed(self.shell, self.now.mono, ticket, self.key, level.into())
     }
 
     /// Sends a request to a peer. `false` if that cannot be.
     pub(crate) fn send(&mut self, node: NodeId, message: &Message<'_>) -> bool {
         self.env.is_alive(node) && self.shell.send(node, message)
+    }
+
+    /// The operation is [told](super::operation::Operation::on_slow) when a few milliseconds have passed.
+    pub(crate) fn poll_soon(&mut self) {
+        self.env.timers.polls.push_back((self.now.mono, self.op));
     }
 
     /// After the usual time of an answer the operation is told that it is [slow](super::operation::Operation::on_slow).

@@ -20,19 +20,15 @@ const TRY_AFTER: Duration = Duration::from_millis(100);
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
-    /// Since which epoch requests have asked whom they ask now.
-    epoch: u64,
     /// All operations under way began by this one or a later one.
     routed: u64,
-    /// The number of the last operation that began before `epoch`.
+    /// The number of the last operation that began before the present epoch.
     last_before: u32,
     /// Peers that are yet to be told `routed`, and when to try again.
     untold: Vec<NodeId>,
     try_at: MonoMicros,
     /// What the workers of peers have told, by the links that their requests take, ascending.
     told: Vec<(LinkId, u64)>,
-    /// What is asked by an earlier epoch is refused.
-    fence: u64,
 }
 
 impl Coordinator {
@@ -40,8 +36,8 @@ impl Coordinator {
     /// that process may have put up, stands again. To be called before any link is there.
     pub fn begin_at(&mut self, epoch: u64) {
         // There is none before the first.
-        let fence = if epoch > 1 { epoch } else { 0 };
-        self.routing = Routing { epoch, routed: epoch, fence, ..Routing::default() };
+        (self.env.epoch, self.env.fence) = (epoch, if epoch > 1 { epoch } else { 0 });
+        self.routing = Routing { routed: epoch, ..Routing::default() };
     }
 
     /// Uses a new ring, by which requests go since the epoch `routed_since`. Operations in flight keep the replicas they began
@@ -49,25 +45,26 @@ impl Coordinator {
     pub fn set_ring(&mut self, ring: Arc<Ring>, routed_since: u64) {
         let former = std::mem::replace(&mut self.env.ring, ring);
         self.env.update_live();
-        if routed_since > self.routing.epoch {
+        if routed_since > self.env.epoch {
             self.env.former_ring = Some(former);
-            self.routing.epoch = routed_since;
+            self.env.epoch = routed_since;
             self.routing.last_before = self.operations.last_number();
         }
     }
 
     /// Refuses from now on what is asked by an epoch before `epoch`. `false`: it does not, since a peer, or an operation of its
-    /// own, may still ask so. If `is_forced`, only its own ones matter.
+    /// own, may still ask so. If `is_forced`, only its own ones matter. Also `false` while this node holds an intent from
+    /// before `epoch`: new replicas copy rows, not intents.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
         let Routing { routed, told, .. } = &self.routing;
         if *routed < epoch || (!is_forced && told.iter().any(|&(_, told)| told < epoch)) {
             return false;
         }
-        self.routing.fence = self.routing.fence.max(epoch);
-        if self.routing.fence >= self.routing.epoch {
+        self.env.fence = self.env.fence.max(epoch);
+        if self.env.fence >= self.env.epoch {
             self.env.former_ring = None;
         }
-        true
+        !self.env.config.transactions.has_intent_before(epoch)
     }
 
     /// The far end has closed this link of its own.
@@ -86,7 +83,8 @@ impl Coordinator {
 
     /// Tells peers when no operation is left that began by an earlier epoch.
     pub(super) fn tell_routed(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
-        let Routing { epoch, routed, last_before, .. } = self.routing;
+        let (epoch, Routing { routed, last_before, .. }) = (self.env.epoch, &self.routing);
+        let (routed, last_before) = (*routed, *last_before);
         if routed == epoch && self.routing.untold.is_empty() {
             return;
         }
@@ -103,14 +101,14 @@ impl Coordinator {
 
     /// When peers are to be told next, if some are.
     pub(super) fn next_telling(&self) -> Option<MonoMicros> {
-        let Routing { epoch, routed, untold, try_at, .. } = &self.routing;
-        (routed < epoch || !untold.is_empty()).then_some(*try_at)
+        let Routing { routed, untold, try_at, .. } = &self.routing;
+        (*routed < self.env.epoch || !untold.is_empty()).then_some(*try_at)
     }
 
     /// There is a new link to `peer`: it is told before anything is asked.
     pub(super) fn greet(&mut self, shell: &mut dyn Shell, peer: NodeId) {
         let message = Message::Routed { epoch: self.routing.routed };
-        if self.routing.epoch > 0 && !shell.send(peer, &message) {
+        if self.env.epoch > 0 && !shell.send(peer, &message) {
             self.routing.untold.push(peer);
         }
     }
@@ -121,7 +119,7 @@ impl Coordinator {
 
     /// Whether nothing is done of what is asked by `link`.
     pub(super) fn is_fenced_off(&self, link: LinkId) -> bool {
-        let Routing { told, fence, .. } = &self.routing;
+        let (told, fence) = (&self.routing.told, &self.env.fence);
         let told = || told.binary_search_by_key(&link, |&(known, _)| known).ok().and_then(|at| told.get(at));
         *fence > 0 && told().is_none_or(|(_, told)| told < fence)
     }

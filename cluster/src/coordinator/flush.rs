@@ -143,7 +143,7 @@ impl Operation for FlushOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let member = self.members.iter_mut().find(|(member, _)| *member == response.from);
         if let Some((_, answer @ MemberAnswer::Awaited)) = member.filter(|_| response.is_of(self.round)) {
-            let is_done = matches!(response.content, Content::Clock | Content::Applied { .. });
+            let is_done = matches!(response.content, Content::Clock | Content::Applied);
             *answer = if is_done { MemberAnswer::Done } else { MemberAnswer::Failed };
         }
         self.advance(cx)

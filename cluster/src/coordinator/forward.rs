@@ -1,13 +1,5 @@
 //! Read-modify-writes that this node has forwarded to their primary.
 //!
-//! The primary does the work and answers. An increment takes a shorter way if this node is a replica of the key and two
-//! replicas decide: the primary, having stored the row, *entrusts* the reply to this node together with the row
-//! ([`Message::Entrust`]) and the digest of its own record. If this node then holds the same, it and the primary are a
-//! quorum that has the row and agrees on what was read, and the client has its answer after two messages instead of
-//! four. Otherwise the primary hears what this node holds, and answers as it would have without.
-//!
-//! This node's word answers the link the row came on: that one leads to the worker that asks.
-//!
 //! When the primary refuses, or falls silent ([`super::peers`]), another replica may lead ([`super::lead`]). An increment that may
 //! have been done is never sent to another node: its client hears so. And it carries a deadline, so that a primary that wakes up, or a
 //! network that comes back, does not do it long after. Nothing is sent again after the primary's link has broken, because the command
@@ -20,10 +12,10 @@ use super::context::{Context, Environment};
 use super::kept::ModifyBuf;
 use super::lead::Former;
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
-use super::shell::{LinkId, OpId, Shell};
+use super::shell::Shell;
 use crate::level::Consistency;
 use crate::message::{Levels, Message, Reason, RequestId};
-use crate::modify::{Modify, ModifyReply};
+use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
@@ -43,27 +35,13 @@ pub(crate) fn deadline(env: &Environment, now: Now, modify: &Modify<'_>) -> Unix
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
 
-/// The node that has forwarded a read-modify-write here, and how to answer it.
+/// The node that has forwarded a read-modify-write here.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forwarder {
     pub(crate) node: NodeId,
-    pub(crate) link: LinkId,
-    pub(crate) request: RequestId,
     pub(crate) deadline: UnixMillis,
     /// When it began, by that node's clock.
     pub(crate) asked_at: Hlc,
-}
-
-/// A reply that the primary has entrusted to this node.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Entrusted {
-    /// Where the row came from.
-    pub(crate) link: LinkId,
-    /// The primary's request.
-    pub(crate) request: RequestId,
-    /// What this node's record must be.
-    pub(crate) digest: u64,
-    pub(crate) reply: i64,
 }
 
 /// A read-modify-write that runs on another node.
@@ -77,7 +55,6 @@ pub(crate) struct ForwardOp {
     pub(crate) kept: Option<(ModifyBuf, Levels)>,
     /// Whoever was asked before may have done it.
     may_be_done: bool,
-    entrusted: Option<Entrusted>,
 }
 
 impl ForwardOp {
@@ -92,7 +69,7 @@ impl ForwardOp {
         let is_kept = former == Former::Nobody && modify.value_len() <= KEPT_BYTES_MAX;
         let kept = is_kept.then(|| (ModifyBuf::of(modify), levels));
         let may_be_done = matches!(former, Former::Silent { .. });
-        ForwardOp { primary, needed, asked_at, kept, may_be_done, entrusted: None }
+        ForwardOp { primary, needed, asked_at, kept, may_be_done }
     }
 
     /// What follows once nothing will come of it where it is.
@@ -107,33 +84,13 @@ impl ForwardOp {
     /// Whether the replicas can tell whether it has been done.
     fn may_be_taken_over(&self) -> bool {
         self.kept.as_ref().is_some_and(|(modify, levels)| {
-            modify.is_proposed() && levels.read.min(levels.write) >= Consistency::Quorum
+            modify.may_fail_over() && levels.read.min(levels.write) >= Consistency::Quorum
         })
-    }
-
-    /// The entrusted row is stored here, or could not be: tells the primary, and the client if the records are equal.
-    fn on_stored(&self, cx: &mut Context<'_>, content: Content) -> Action {
-        let Some(Entrusted { link, request, digest, reply }) = self.entrusted else { return Action::Wait };
-        match content {
-            Content::Found(record) => {
-                let own = record.digest();
-                cx.shell.respond(link, &Message::Applied { request, digest: Some(own) });
-                if own == digest {
-                    return Action::Finish(Outcome::Modified(ModifyReply::Integer(reply)));
-                }
-            }
-            Content::Refused(reason) => cx.shell.respond(link, &Message::Failed { request, reason }),
-            _ => {}
-        }
-        Action::Wait
     }
 }
 
 impl Operation for ForwardOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        if cx.is_self(response.from) {
-            return self.on_stored(cx, response.content);
-        }
         match response.content {
             _ if response.from != self.primary => Action::Wait,
             Content::Modified(Ok(reply)) => Action::Finish(Outcome::Modified(reply)),
@@ -153,22 +110,6 @@ impl Operation for ForwardOp {
     /// It may have been done, and nobody will ever tell.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         Action::time_out(self.needed, 0)
-    }
-}
-
-impl Coordinator {
-    /// Gives a forwarded increment the reply that `primary` entrusts to this node, to be passed on when the row is stored here.
-    /// `false` if it has ended, or it is not for `primary` to say.
-    pub(super) fn entrust(&mut self, primary: NodeId, forwarded: RequestId, entrusted: Entrusted) -> bool {
-        let in_flight = self.operations.get_mut(OpId::of_request(forwarded).0);
-        let Some(AnyOperation::Forward(forward)) = in_flight.map(|in_flight| &mut in_flight.operation) else {
-            return false;
-        };
-        let is_first = forward.primary == primary && forward.entrusted.is_none();
-        if is_first {
-            forward.entrusted = Some(entrusted);
-        }
-        is_first
     }
 }
 
@@ -218,6 +159,7 @@ pub(crate) fn answer(request: RequestId, outcome: Outcome) -> Message<'static> {
         }
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::Large) => Reason::Large,
+        Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
         // Nothing was done, and soon it would be.
         Outcome::Failed(Failure::ClockUnsettled | Failure::NobodyLeads) => Reason::NotReplica,
         other => unreachable!("a read-modify-write does not end in {other:?}"),
@@ -231,6 +173,7 @@ fn failure(reason: Reason, needed: usize) -> Failure {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },
         Reason::Overloaded => Failure::Overloaded,
         Reason::Large => Failure::Large,
+        Reason::InDoubt => Failure::InDoubt,
         Reason::NotReplica | Reason::Busy => Failure::NobodyLeads,
         Reason::Unavailable { needed, alive } => {
             Failure::Unavailable { needed: needed.into(), alive: alive.into() }

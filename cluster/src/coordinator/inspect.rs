@@ -43,12 +43,12 @@ impl Operation for InspectOp {
             return Action::fail(Failure::ClockUnsettled);
         }
         cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
-        let (key, request) = (cx.key, cx.op.request(0));
+        let (key, request, level) = (cx.key, cx.op.request(0), Consistency::One.into());
         let replicas = cx.env.replicas(key, Quorums::Strict).with_full();
         for (index, node) in replicas.iter() {
             let answer = if cx.is_self(node) {
-                cx.read_here(0, Wanted::Record).map(ReplicaState::Holds)
-            } else if cx.send(node, &Message::Read { request, key }) {
+                cx.read_here(0, Wanted::Record, level).map(ReplicaState::Holds)
+            } else if cx.send(node, &Message::Read { request, level, key }) {
                 None
             } else {
                 Some(ReplicaState::Silent)

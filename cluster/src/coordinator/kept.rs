@@ -49,6 +49,11 @@ impl ModifyBuf {
 
     /// Whether its row is stored only where what it was made from is held.
     pub(crate) fn is_proposed(&self) -> bool {
+        !matches!(self, ModifyBuf::InContext(_))
+    }
+
+    /// Whether another replica may repeat it when its primary has fallen silent. An increment must never count twice.
+    pub(crate) fn may_fail_over(&self) -> bool {
         matches!(self, ModifyBuf::Run(_) | ModifyBuf::Other(_))
     }
 }

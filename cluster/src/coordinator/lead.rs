@@ -91,10 +91,14 @@ impl Coordinator {
         former: Former,
     ) {
         let (replicas, quorum) = self.env.places(key, modify, levels);
-        if let Some(failure) = self.overload() {
+        let taken_over = if let Former::Silent { asked_at } = former { Some(asked_at) } else { None };
+        let is_serial = !modify.has_context();
+        let premature = || self.env.premature_fallback(&replicas, levels, now.mono).filter(|_| is_serial);
+        if let Some(failure) = self.overload().or_else(premature) {
+            let failure =
+                taken_over.map_or(failure, |_| Failure::Timeout { needed: quorum.needed(), acked: 0 });
             return self.end(shell, origin, Outcome::Failed(failure));
         }
-        let taken_over = if let Former::Silent { asked_at } = former { Some(asked_at) } else { None };
         for primary in replicas.leaders().filter(|&primary| former != Former::Refused(primary)) {
             if primary == self.env.config.node {
                 return self.lead_here(

@@ -1,15 +1,11 @@
 //! Who gets the lock of a key next, for shells that keep such locks.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use gyre_storage::{Hlc, Version};
 
 use crate::node::NodeId;
 use crate::ring::PLACES_MAX;
-
-/// So long a read waits for a transaction whose rows it would show. That takes a round between nodes, unless the one that runs it has failed.
-pub const WITHHELD_FOR_MAX: Duration = Duration::from_millis(500);
 
 /// For whom a key is to be locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,15 +54,13 @@ pub struct LockedKey<W> {
     /// The rank of whoever has it.
     holder: Version,
     waiters: VecDeque<(Version, W)>,
-    /// See [`Shell::withhold`](super::Shell::withhold).
-    pub is_withheld: bool,
 }
 
 impl<W> LockedKey<W> {
     /// A key that was free, and is locked for `claim`.
     #[must_use]
     pub fn new(claim: Claim) -> LockedKey<W> {
-        LockedKey { holder: claim.rank, waiters: VecDeque::new(), is_withheld: false }
+        LockedKey { holder: claim.rank, waiters: VecDeque::new() }
     }
 
     /// Has `waiter` wait, if its `claim` may.
@@ -91,7 +85,7 @@ impl<W> LockedKey<W> {
     #[must_use]
     pub fn pass_on(&mut self) -> Option<W> {
         let (rank, waiter) = self.waiters.pop_front()?;
-        (self.holder, self.is_withheld) = (rank, false);
+        self.holder = rank;
         Some(waiter)
     }
 }

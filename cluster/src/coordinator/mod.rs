@@ -8,9 +8,8 @@
 //! | `read`, `write`, `modify` | the life of a read, of a write, of a read-modify-write |
 //! | `lead`, `forward` | who leads a read-modify-write; one that another node leads |
 //! | `modify/propose`, `accept` | how read-modify-writes are serial whoever leads: the leader's part, and that of the others |
-//! | `commit`, `unit` | several keys changed as one: the part of the node that has run the transaction, and that of the others |
+//! | `transaction` | atomic commit of several keys |
 //! | `serve` | what else this node does for the coordinators of others |
-//! | `modify/add` | the short way of INCR |
 //! | `modify/group` | what waits for one key is changed at once |
 //! | `scan`, `count`, `flush`, `inspect`, `replay`, `ask` | what is rarer |
 //! | `operation` | how operations begin, go on and end |
@@ -35,7 +34,6 @@
 
 mod accept;
 mod ask;
-mod commit;
 mod context;
 mod count;
 mod fence;
@@ -45,7 +43,6 @@ mod hot;
 mod inspect;
 mod keepers;
 mod kept;
-mod key_locks;
 mod lead;
 mod locks;
 mod modify;
@@ -60,7 +57,7 @@ mod serve;
 mod shell;
 mod statistics;
 mod timers;
-mod unit;
+mod transaction;
 mod write;
 
 #[cfg(test)]
@@ -72,11 +69,12 @@ use gyre_storage::{KeyCount, KeysPage, Record};
 
 pub use context::CoordinatorConfig;
 pub use hot::HotKey;
-pub use locks::{Claim, Lock, LockedKey, WITHHELD_FOR_MAX, Waits};
+pub use locks::{Claim, Lock, LockedKey, Waits};
 pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
 pub use shell::{LinkId, OpId, PeerAnswer, Shell, Tag, Ticket, Wanted};
 pub use statistics::{Ends, OperationClass, Statistics};
+pub use transaction::TransactionTable;
 
 use context::Environment;
 use fence::Routing;
@@ -84,6 +82,7 @@ use hot::HotKeys;
 use operation::{AnyOperation, Content, Operations, Response};
 use replicas::Replicas;
 use timers::Alarm;
+use transaction::Requester;
 
 use crate::clock::HybridClock;
 use crate::level::Quorum;
@@ -121,7 +120,7 @@ impl Coordinator {
         message: Message<'_>,
     ) {
         let (request, content) = match message {
-            Message::Applied { request, digest } => (request, Content::Applied { digest }),
+            Message::Applied { request } => (request, Content::Applied),
             Message::Overtaken { request, by_change } => (request, Content::Overtaken { by_change }),
             Message::Apart { request } => (request, Content::Apart),
             Message::Held { request, held } if self.operations.get(OpId::of_request(request).0).is_none() => {
@@ -129,7 +128,18 @@ impl Coordinator {
                 return;
             }
             Message::Held { request, held } => (request, Content::Held(held)),
-            Message::HorizonSet { request } => (request, Content::Applied { digest: None }),
+            Message::Prepared { request } => (request, Content::Prepared),
+            Message::Voted { request, reply } => (request, Content::Voted(reply)),
+            // These finish transactions that began under any ring, so no fence applies.
+            Message::Paxos { request, transaction, step, members } => {
+                let requester = Requester::Peer { link, request };
+                return self.serve_paxos(shell, now, (transaction, members.as_ref()), step, requester);
+            }
+            Message::Cancel { request, transaction } => {
+                return self.serve_cancel(shell, now, (link, request), transaction);
+            }
+            Message::Forget { transaction } => return self.serve_forget(shell, now, transaction),
+            Message::HorizonSet { request } => (request, Content::Applied),
             Message::Found { request, record } => (request, Content::Found(record)),
             Message::Digested { request, digest } => (request, Content::Digested(digest)),
             Message::Modified { request, result } => (request, Content::Modified(result)),
@@ -152,7 +162,7 @@ impl Coordinator {
 
     /// The batch that held the row, or the horizon, of `ticket` is committed, or why it is not.
     pub fn applied(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, stored: Result<(), Reason>) {
-        self.done(shell, now, ticket, stored.map(|()| Content::Applied { digest: None }));
+        self.done(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
     /// As [`applied`](Coordinator::applied), of a string or a deletion that is committed: but its key has been changed, or is being
@@ -189,9 +199,11 @@ impl Coordinator {
 
     /// This node's store has done what was asked for `ticket`, or why not.
     fn done(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, result: Result<Content, Reason>) {
+        let failure = result.as_ref().err().copied();
         let content = result.unwrap_or_else(Content::Refused);
         match ticket {
             Ticket::Nobody => {}
+            Ticket::Transaction(id) => self.transaction_written(shell, now, id, failure),
             Ticket::Peer { link, request, answer } => {
                 shell.respond(link, &serve::answer(request, answer, content));
             }
@@ -251,6 +263,7 @@ impl Coordinator {
         }
         self.env.peers.keepers.pass(now.mono);
         self.look(shell, now);
+        self.tick_transactions(shell, now);
         self.tell_routed(shell, now.mono);
     }
 
@@ -272,7 +285,11 @@ impl Coordinator {
     /// When [`tick`](Coordinator::tick) should come next, as far as known now; earlier does no harm, and later only
     /// delays. `None` while nothing is under way: then every [`IDLE_TICK`] is enough.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
-        [self.env.timers.next(), self.env.next_look(), self.next_telling()].into_iter().flatten().min()
+        let env = &self.env;
+        [env.timers.next(), env.next_look(), env.housekeeping.next_deadline(), self.next_telling()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether the cluster has formed and this node knows its ring.

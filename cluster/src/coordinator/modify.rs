@@ -12,27 +12,24 @@
 //! writes at the write level ([`super::write`]) what follows from what it has read. Then two nodes that both think they lead the key may
 //! undo each other's changes.
 //!
-//! INCR and changes with a context (siblings) write a cell that only this node writes. So they take what this node holds
-//! into account, whoever answers the read, and keep the lock until the row is stored here, even when the client has its
-//! answer: whoever reads the cell next must see it. INCR has a shorter way, in a single round ([`add`]), and falls back to
-//! this one.
+//! Without acceptors, increments and changes with a context (siblings) write a cell that only this node writes. So they take what this
+//! node holds into account, whoever answers the read, and keep the lock until the row is stored here, even when the client has its
+//! answer: whoever reads the cell next must see it.
 
-mod add;
 mod group;
+mod locking;
 mod propose;
 mod takeover;
 
 use gyre_storage::siblings::Dot;
 use gyre_storage::{Extent, Hlc, Record, Version};
 
-use self::add::{AddRound, Void};
 use self::group::Group;
 pub(crate) use self::group::JoinedOp;
 use self::propose::{Acceptors, Progress, Proposal};
 use super::context::Context;
 use super::forward::Forwarder;
 use super::kept::ModifyBuf;
-use super::locks::{Claim, Lock, Waits};
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
 use super::read::ReadRound;
 use super::replicas::Replicas;
@@ -47,11 +44,11 @@ use crate::time::MonoMicros;
 /// How far a read-modify-write has come.
 #[derive(Debug)]
 enum ModifyPhase {
+    /// Waiting behind earlier increments of the key.
+    Queueing,
     Locking,
     /// Waiting for this node's record.
     Recalling,
-    /// An increment on its short way.
-    Adding(AddRound),
     /// Waiting for another replica to accept the row.
     Proposing,
     Reading(Box<ReadRound>),
@@ -87,12 +84,14 @@ pub(crate) struct ModifyOp {
     /// Distinguishes the answers of one phase from late ones of the phase before.
     round: u8,
     is_locked: bool,
-    /// What this node holds, if it may write its own sibling cell.
+    /// It is first in the [queue of increments](locking).
+    is_first: bool,
+    /// This node's store cannot be read, so that this node has no vote.
+    is_abstaining: bool,
+    /// What this node holds, if it writes its own cell without acceptors; if it abstains, what it has read.
     own: Record,
     /// The row it has sent.
     written: Option<WriteRound>,
-    /// Whoever waits was told by the forwarder.
-    is_told: bool,
     /// Others that are made with it.
     group: Group,
 }
@@ -119,9 +118,10 @@ impl ModifyOp {
             proposal: None,
             round: 0,
             is_locked: false,
+            is_first: false,
+            is_abstaining: false,
             own: Record::ABSENT,
             written: None,
-            is_told: false,
             group: Group::default(),
         }))
     }
@@ -136,7 +136,7 @@ impl ModifyOp {
         if self.is_given_up(cx) {
             return self.refuse();
         }
-        if self.modify.is_proposed() {
+        if self.modify.is_proposed() && !self.is_abstaining {
             self.acceptors = Acceptors::of(&self.replicas, cx.env.config.node, self.levels);
             if self.taken_over.is_some() && self.acceptors.is_none() {
                 // Stand-ins know nothing of what the owners have accepted.
@@ -165,8 +165,18 @@ impl ModifyOp {
         if self.acceptors.is_none() || self.seen.is_none() && must_read() {
             return self.read(cx);
         }
+        match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorums, cx.now.mono) {
+            Some(Reason::InDoubt) => return Action::fail(Failure::InDoubt),
+            // The read waits for the transaction.
+            Some(_) => return self.read(cx),
+            None => {}
+        }
         self.version = cx.env.stamp_after(cx.now, self.seen.unwrap_or_default());
         cx.shell.begin_change(cx.key, self.version);
+        if self.is_abstaining {
+            let read = std::mem::take(&mut self.own);
+            return self.recalled(cx, read);
+        }
         self.recall(cx)
     }
 
@@ -204,7 +214,14 @@ impl ModifyOp {
         self.round = self.round.wrapping_add(1);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
         let asked_at = self.asked_first_at().unwrap_or(self.version.hlc);
-        self.proposal = Some(Proposal::send(cx, &mut write, (acceptors, asked_at), record, row, reply));
+        self.proposal = Some(Proposal::send(
+            cx,
+            &mut write,
+            (acceptors, asked_at, self.levels.quorums),
+            record,
+            row,
+            reply,
+        ));
         (self.phase, self.written) = (ModifyPhase::Proposing, Some(write));
         self.advance(cx)
     }
@@ -243,8 +260,12 @@ impl ModifyOp {
     /// What follows from `record`.
     fn apply(&mut self, cx: &Context<'_>, record: &Record) -> Result<Change, ModifyError> {
         let (now, config) = (cx.now.wall, &cx.env.config);
-        let is_run = matches!(self.modify, ModifyBuf::Run(_));
-        let actor = if is_run { cx.env.pusher(cx.key.slot()) } else { config.actor };
+        let actor = match self.modify {
+            ModifyBuf::Run(_) => cx.env.pusher(cx.key.slot()),
+            // A proposal in doubt may be stored elsewhere only. The name then changes, so that the next increment does not replace it.
+            ModifyBuf::Add(_) if self.acceptors.is_some() => cx.env.pusher(cx.key.slot()).wrapping_add(2),
+            _ => config.actor,
+        };
         let change = if self.group.is_empty() {
             modify::apply(&self.modify.modify(), record, now, actor)?
         } else {
@@ -255,28 +276,24 @@ impl ModifyOp {
 
     /// This node's record is known.
     fn recalled(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
-        match (&self.modify, self.acceptors) {
-            (ModifyBuf::Add(_), _) => {}
-            (_, Some(acceptors)) => return self.propose(cx, acceptors, &record),
-            _ => {
-                self.own = record;
-                return self.read(cx);
+        if let Some(acceptors) = self.acceptors {
+            return self.propose(cx, acceptors, &record);
+        }
+        self.own = record;
+        self.read(cx)
+    }
+
+    /// This node may have lost rows of the key, those of its own cells as well. Whatever was acknowledged, a quorum of the others has.
+    fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
+        self.levels.read = self.levels.read.max(Consistency::Quorum);
+        self.is_abstaining = true;
+        if self.acceptors.is_some() {
+            self.acceptors = Acceptors::without(&self.replicas, cx.env.config.node);
+            if self.acceptors.is_none() {
+                return self.refuse();
             }
         }
-        self.round += 1;
-        let short = if self.with_keepers(cx).has_stale() {
-            // What it compares with may lack the same.
-            None
-        } else {
-            let change = self.apply(cx, &record);
-            AddRound::start(cx, self, &record, change)
-        };
-        let Some((add, write)) = short else {
-            self.own = record;
-            return self.read(cx);
-        };
-        (self.phase, self.written) = (ModifyPhase::Adding(add), Some(write));
-        self.advance(cx)
+        self.read(cx)
     }
 
     /// Who is asked when it reads.
@@ -287,12 +304,17 @@ impl ModifyOp {
     }
 
     fn read(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.acceptors.is_some() {
+            // The acceptors will compare. And the read may wait for a transaction that needs this lock.
+            self.unlock(cx);
+        }
         self.fresh_at = cx.now.mono;
         self.round = self.round.wrapping_add(1);
         let quorum = self.replicas.quorum(self.levels.read);
         let needs_value = self.modify.modify().needs_value();
         let wanted = if needs_value { Wanted::Record } else { Wanted::Versions };
-        let mut read = ReadRound::new(cx, self.with_keepers(cx), quorum, self.round, wanted);
+        let mut read =
+            ReadRound::new(cx, self.with_keepers(cx), (self.levels.reading(), quorum), self.round, wanted);
         read.ask_first(cx);
         self.drop_proposal(cx);
         (self.phase, self.written) = (ModifyPhase::Reading(Box::new(read)), None);
@@ -323,7 +345,10 @@ impl ModifyOp {
         let Some(row) = change.row else { return Action::Finish(Outcome::Modified(change.reply)) };
         if self.acceptors.is_some() {
             self.seen = Some(record.newest_version());
-            return if self.is_locked { self.begin(cx) } else { self.lock(cx) };
+            if self.is_abstaining {
+                self.own = record.clone();
+            }
+            return self.lock(cx);
         }
         self.round = self.round.wrapping_add(1);
         if let NewBody::Value(value, _) = &row.body {
@@ -335,7 +360,7 @@ impl ModifyOp {
             // The next change of this node's own cell starts from it, so it must be the newest.
             write.required = self.replicas.index_of(cx.env.config.node);
         }
-        write.send(cx, &row, 0);
+        write.send(cx, &row);
         (self.phase, self.written) = (ModifyPhase::Writing(change.reply), Some(write));
         self.advance(cx)
     }
@@ -361,31 +386,19 @@ impl ModifyOp {
     /// Goes on as far as the answers allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match (&mut self.phase, &mut self.written) {
-            (ModifyPhase::Adding(add), Some(write)) => match add.advance(cx, write) {
-                Ok(action) => {
-                    self.is_told = add.is_told();
-                    action
-                }
-                Err(Void { record, read_at }) => {
-                    self.fresh_at = read_at;
-                    self.round += 1;
-                    self.write(cx, &record)
-                }
-            },
             (ModifyPhase::Proposing, Some(write)) => {
                 let Some(proposal) = &self.proposal else { return Action::Wait };
                 match proposal.progress(write) {
                     Progress::Open => Action::Wait,
                     Progress::Done => Action::Finish(Outcome::Modified(proposal.reply.clone())),
                     Progress::InDoubt => write.give_up(),
+                    Progress::Blocked => Action::fail(Failure::InDoubt),
                     Progress::Refused => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
                             // It has given up, and perhaps asked another replica.
                             return self.refuse();
                         }
                         cx.env.statistics.repeated += 1;
-                        // Who was refused since this node has locked the key comes first.
-                        self.unlock(cx);
                         self.read(cx)
                     }
                 }
@@ -423,7 +436,7 @@ impl ModifyOp {
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.proposal) {
             cx.shell.doubt(cx.key, self.version);
-            if matches!(self.modify, ModifyBuf::Run(_)) {
+            if self.modify.writes_own_cell() {
                 cx.env.rename_pusher();
             }
         }
@@ -432,12 +445,11 @@ impl ModifyOp {
         }
         let is_done = matches!(outcome, Outcome::Modified(_));
         let is_awaited = is_done && self.written.as_ref().is_some_and(|write| !write.is_settled());
-        let outcome = Some(outcome).filter(|_| !self.is_told);
         if is_awaited || self.is_storing() {
             self.phase = ModifyPhase::Lingering { is_overdue: !is_awaited };
-            return Action::Linger(outcome);
+            return Action::Linger(Some(outcome));
         }
-        outcome.map_or(Action::Forget, Action::Finish)
+        Action::Finish(outcome)
     }
 
     fn drop_proposal(&mut self, cx: &mut Context<'_>) {
@@ -445,43 +457,14 @@ impl ModifyOp {
             proposal.settle(cx, write);
         }
     }
-
-    /// Takes the key's lock, and goes on once it has it.
-    fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        self.phase = ModifyPhase::Locking;
-        let place = self.replicas.index_of(cx.env.config.node).unwrap_or(self.replicas.len());
-        let claim = Claim::of_change(cx.env.config.node, place, Waits::All);
-        let key_hash = cx.key.hash64();
-        if cx.shell.lock_soon(key_hash, cx.op, claim) == Lock::Taken {
-            return self.locked(cx);
-        }
-        cx.env
-            .waiting
-            .entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash)
-            .insert((key_hash, cx.op));
-        Action::Wait
-    }
-
-    /// It takes no others along any more.
-    fn stop_waiting(&self, cx: &mut Context<'_>) {
-        let key_hash = cx.key.hash64();
-        if let Ok(own) = cx.env.waiting.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {
-            own.remove();
-        }
-    }
-
-    /// Gives the lock back, if it is held.
-    fn unlock(&mut self, cx: &mut Context<'_>) {
-        if std::mem::take(&mut self.is_locked) {
-            cx.shell.unlock(cx.key.hash64());
-        }
-    }
 }
 
 impl Operation for ModifyOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         let quorum = self.replicas.quorum(self.levels.read.max(self.levels.write));
-        if let Some(failure) = cx.env.refusal(&self.replicas, quorum) {
+        let premature = || cx.env.premature_fallback(&self.replicas, self.levels, cx.now.mono);
+        let refusal = cx.env.refusal(&self.replicas, quorum);
+        if let Some(failure) = refusal.or_else(|| premature().filter(|_| self.modify.is_proposed())) {
             return self.conclude(cx, Action::fail(failure));
         }
         cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
@@ -506,25 +489,13 @@ impl Operation for ModifyOp {
         let is_own = response.round == self.round && cx.is_self(response.from);
         let action = match (&mut self.phase, response.content) {
             (ModifyPhase::Lingering { .. }, _) => return self.linger(cx),
+            (ModifyPhase::Queueing, Content::Locked) => self.reached_front(cx),
             (ModifyPhase::Locking, Content::Locked) => self.locked(cx),
             (ModifyPhase::Recalling, Content::Found(record) | Content::Versions(record)) if is_own => {
                 self.recalled(cx, record)
             }
             (ModifyPhase::Recalling, Content::Refused(Reason::Large)) if is_own => self.narrow(cx),
-            (ModifyPhase::Recalling, Content::Refused(_)) if is_own && self.acceptors.is_some() => {
-                // This node may lack rows, and proposes nothing.
-                self.acceptors = None;
-                self.read(cx)
-            }
-            (ModifyPhase::Recalling, Content::Refused(_)) if is_own => {
-                // Rows may be lost here, those of this node's own cell as well. Whatever was acknowledged of it a quorum has.
-                self.levels.read = self.levels.read.max(Consistency::Quorum);
-                self.read(cx)
-            }
-            (ModifyPhase::Adding(add), content) => {
-                add.receive(cx, &self.replicas, Response { content, ..response });
-                self.advance(cx)
-            }
+            (ModifyPhase::Recalling, Content::Refused(_)) if is_own => self.abstain(cx),
             (ModifyPhase::Reading(read), content) => {
                 read.receive(cx, Response { content, ..response });
                 self.advance(cx)
@@ -540,11 +511,8 @@ impl Operation for ModifyOp {
     }
 
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
-        match &mut self.phase {
-            ModifyPhase::Adding(add) => add.on_slow(cx),
-            ModifyPhase::Reading(read) => read.ask_more(cx),
-            _ => return Action::Wait,
-        }
+        let ModifyPhase::Reading(read) = &mut self.phase else { return Action::Wait };
+        read.ask_more(cx);
         let action = self.advance(cx);
         self.conclude(cx, action)
     }
@@ -555,7 +523,6 @@ impl Operation for ModifyOp {
                 *is_overdue = true;
                 return self.linger(cx);
             }
-            ModifyPhase::Adding(add) => add.reading(),
             ModifyPhase::Reading(read) => Some(&**read),
             _ => None,
         };
@@ -572,7 +539,7 @@ impl Operation for ModifyOp {
             return Action::Wait;
         }
         // Whoever waits for the lock need not wait for the acknowledgements.
-        self.unlock(cx);
+        self.release(cx);
         let is_overdue = matches!(self.phase, ModifyPhase::Lingering { is_overdue: true });
         let is_settled = self.written.as_ref().is_none_or(WriteRound::is_settled);
         if is_overdue || is_settled { Action::Forget } else { Action::Wait }
@@ -584,6 +551,6 @@ impl Operation for ModifyOp {
             write.leave_hints(cx);
         }
         self.stop_waiting(cx);
-        self.unlock(cx);
+        self.release(cx);
     }
 }

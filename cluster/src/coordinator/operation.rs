@@ -8,7 +8,6 @@ use slab::Slab;
 use super::Coordinator;
 use super::accept::AcceptOp;
 use super::ask::AskOp;
-use super::commit::CommitOp;
 use super::context::Context;
 use super::count::CountOp;
 use super::flush::FlushOp;
@@ -22,7 +21,7 @@ use super::restore::RestoreOp;
 use super::scan::ScanOp;
 use super::shell::{LinkId, OpId, Shell, Tag};
 use super::statistics::OperationClass;
-use super::unit::UnitOp;
+use super::transaction::{CommitOp, PrepareOp, RecoveryOp};
 use super::write::WriteOp;
 use crate::key::KeyBuf;
 use crate::level::Consistency;
@@ -31,6 +30,7 @@ use crate::modify::{ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::{MonoMicros, Now};
+use crate::transaction::paxos::PaxosReply;
 
 /// An operation under way. It is told what has happened, does what follows, and answers what is to become of it.
 pub(crate) trait Operation {
@@ -104,9 +104,7 @@ pub(crate) struct Response {
 #[derive(Debug)]
 pub(crate) enum Content {
     /// A row, a repair or a horizon is stored.
-    Applied {
-        digest: Option<u64>,
-    },
+    Applied,
     /// The same, of a row; but the replica may hold a newer one, or one is on its way that has not seen it.
     Overtaken {
         by_change: bool,
@@ -120,6 +118,9 @@ pub(crate) enum Content {
         request: RequestId,
         is_decided: bool,
     },
+    /// A participant holds the intent of a transaction.
+    Prepared,
+    Voted(PaxosReply),
     Found(Record),
     /// The same, of a read of [`Wanted::Versions`](super::shell::Wanted).
     Versions(Record),
@@ -152,6 +153,8 @@ pub(crate) enum Origin {
     Client { tag: Tag, class: OperationClass, level: Consistency },
     /// A peer that forwarded a read-modify-write here.
     Peer { link: LinkId, request: RequestId },
+    /// Background work.
+    Nobody,
 }
 
 impl Origin {
@@ -171,7 +174,8 @@ pub(crate) enum AnyOperation {
     Forward(ForwardOp),
     Accept(Box<AcceptOp>),
     Commit(Box<CommitOp>),
-    Unit(Box<UnitOp>),
+    Prepare(Box<PrepareOp>),
+    Recovery(Box<RecoveryOp>),
     Scan(Box<ScanOp>),
     Count(Box<CountOp>),
     Flush(Box<FlushOp>),
@@ -191,7 +195,8 @@ impl AnyOperation {
             AnyOperation::Forward(forward) => forward,
             AnyOperation::Accept(accept) => &mut **accept,
             AnyOperation::Commit(commit) => &mut **commit,
-            AnyOperation::Unit(unit) => &mut **unit,
+            AnyOperation::Prepare(prepare) => &mut **prepare,
+            AnyOperation::Recovery(recovery) => &mut **recovery,
             AnyOperation::Scan(scan) => &mut **scan,
             AnyOperation::Count(count) => &mut **count,
             AnyOperation::Flush(flush) => &mut **flush,
@@ -390,6 +395,7 @@ impl Coordinator {
                 shell.finish(tag, outcome);
             }
             Origin::Peer { link, request } => shell.respond(link, &forward::answer(request, outcome)),
+            Origin::Nobody => {}
         }
     }
 }

@@ -17,9 +17,14 @@ use super::Coordinator;
 use super::context::Environment;
 use super::keepers::Keepers;
 use super::operation::{Content, Response};
+use super::replicas::Replicas;
 use super::shell::Shell;
 use crate::gossip::StoreState;
+use crate::level::Consistency;
+use crate::message::Levels;
 use crate::node::NodeId;
+use crate::outcome::Failure;
+use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 
 /// How often a worker without operations should call [`Coordinator::tick`] all the same, so that whoever has fallen silent
@@ -30,6 +35,11 @@ pub const IDLE_TICK: Duration = Duration::from_millis(300);
 const LATE_AFTER: Duration = Duration::from_millis(50);
 /// A look that comes so much too late says that this worker was paused.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// After a start or a long pause, links and the failure detector may take this long to show who is alive.
+const SETTLES_WITHIN: Duration = Duration::from_secs(3);
+/// After a longer pause, peers may have closed their links.
+const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 
 /// Each look may ask every peer for a sign of life. So with more links than this they are looked at more rarely in proportion,
 const LINKS_AT_FULL_PACE: usize = 100;
@@ -60,6 +70,10 @@ pub(crate) struct Peers {
     resumed_at: MonoMicros,
     /// Some link stands still, and not everything has followed from that.
     is_alert: bool,
+    /// From when on a peer that counts as down is likely to be down; `None` before the first look.
+    pub(crate) settled_at: Option<MonoMicros>,
+    /// Whether every member was alive at the last look.
+    was_complete: bool,
 }
 
 impl Environment {
@@ -115,6 +129,40 @@ impl Environment {
     fn look_after(&self, wait: Duration, links: usize) -> MonoMicros {
         let times = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
         self.peers.looked_at + wait.saturating_mul(times.max(1))
+    }
+
+    /// Whether this worker has run for long enough, since its start or its last long pause, to know which peers are down.
+    pub(crate) fn is_view_settled(&self, now: MonoMicros) -> bool {
+        self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_missed_events(now)
+    }
+
+    fn has_missed_events(&self, now: MonoMicros) -> bool {
+        self.peers.was_complete && now > self.next_idle_look() + LONG_PAUSE_MIN
+    }
+
+    /// The failure of a read-modify-write or a transaction that would rely on fallbacks too early.
+    ///
+    /// Without a majority of real replicas, such operations are not serial. That is the price of sloppy quorums in a partition. It must not
+    /// be paid because this node has just started, or because a second replica is slow for a moment.
+    pub(crate) fn premature_fallback(
+        &self,
+        replicas: &Replicas,
+        levels: Levels,
+        now: MonoMicros,
+    ) -> Option<Failure> {
+        if !replicas.has_stand_ins() || levels.read.min(levels.write) < Consistency::Quorum {
+            return None;
+        }
+        let (majority, owners) = (replicas.quorum(Consistency::Quorum), replicas.live_owners());
+        let Peers { silent, given_up, .. } = &self.peers;
+        let may_be_alive = |&index: &usize| {
+            let owner = replicas.owner(index);
+            !self.is_view_settled(now) || silent.contains(&owner) && !given_up.contains(&owner)
+        };
+        let hoped_for =
+            (0..replicas.len()).filter(may_be_alive).fold(owners, |mask, index| mask | bit(index));
+        let failure = Failure::Unavailable { needed: majority.needed(), alive: owners.count_ones() as usize };
+        (!majority.is_met_with(owners) && majority.is_met_with(hoped_for)).then_some(failure)
     }
 
     /// Whether this worker has stood still since `then`, when an operation that is still under way had begun.
@@ -204,7 +252,10 @@ impl Coordinator {
         if now.mono > due + PAUSE_MIN {
             env.peers.resumed_at = now.mono;
         }
-        env.peers.looked_at = now.mono;
+        if env.peers.settled_at.is_none() || env.has_missed_events(now.mono) {
+            env.peers.settled_at = Some(now.mono + SETTLES_WITHIN);
+        }
+        (env.peers.looked_at, env.peers.was_complete) = (now.mono, env.peers.is_complete);
         let resumed_at = env.peers.resumed_at;
         let stall = |&peer: &NodeId| {
             let since = shell.stalled_since(peer, now.mono)?;
@@ -236,6 +287,7 @@ impl Coordinator {
 
     /// No operation under way waits for `peer` any longer.
     fn lose(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
+        self.env.housekeeping.check_soon(now.mono);
         for op in self.operations.ids() {
             let lost = Response { from: peer, round: 0, content: Content::Lost };
             self.drive(shell, now, op, |operation, cx| operation.on_response(cx, lost));

@@ -43,10 +43,10 @@ impl Coordinator {
         level: impl Into<Level>,
     ) {
         self.hot.note(now.mono, key, false);
-        let Level { consistency: level, quorums } = level.into();
-        let origin = Origin::Client { tag, class: OperationClass::Read, level };
+        let level @ Level { consistency, quorums } = level.into();
+        let origin = Origin::Client { tag, class: OperationClass::Read, level: consistency };
         let replicas = self.env.replicas(key, quorums);
-        let quorum = replicas.quorum(level);
+        let quorum = replicas.quorum(consistency);
         let mut replicas = replicas.without_room(quorum);
         if let Some(failure) = self.refusal(&replicas, quorum) {
             return self.end(shell, origin, Outcome::Failed(failure));
@@ -57,10 +57,10 @@ impl Coordinator {
         // What one replica holds decides, and this is one.
         let here = replicas.own_place_of(cx.env.config.node);
         let is_decided_here = here.is_some_and(|index| quorum.is_met_with(replicas.counting(bit(index), 0)));
-        if is_decided_here && let Some(record) = cx.read_here(0, wanted) {
+        if is_decided_here && let Some(record) = cx.read_here(0, wanted, level) {
             return self.end(shell, origin, Outcome::Record(record));
         }
-        let mut read = ReadRound::new(cx, replicas, quorum, 0, wanted);
+        let mut read = ReadRound::new(cx, replicas, (level, quorum), 0, wanted);
         if is_decided_here {
             read.watch_for_slowness(cx);
         } else {
@@ -152,6 +152,7 @@ pub(crate) struct ReadRound {
     replicas: Replicas,
     answers: [ReplicaAnswer; PLACES_MAX],
     phase: ReadPhase,
+    level: Level,
     /// What must answer. While repairs are awaited: who holds the merged record.
     quorum: Quorum,
     pub(crate) round: u8,
@@ -163,14 +164,16 @@ pub(crate) struct ReadRound {
     comparing: Comparing,
     /// Somebody has it in a [large](Reason::Large) collection.
     is_too_large: bool,
+    /// A replica could not answer, because a transaction on the key is in doubt.
+    is_in_doubt: bool,
 }
 
 impl ReadRound {
-    /// A round that a `quorum` of `replicas` must answer.
+    /// A round at `level`, which a `quorum` of `replicas` must answer.
     pub(crate) fn new(
         cx: &Context<'_>,
         replicas: Replicas,
-        quorum: Quorum,
+        (level, quorum): (Level, Quorum),
         round: u8,
         wanted: Wanted,
     ) -> ReadRound {
@@ -183,6 +186,7 @@ impl ReadRound {
             replicas,
             answers,
             phase: ReadPhase::Gather,
+            level,
             quorum,
             round,
             wanted,
@@ -190,30 +194,8 @@ impl ReadRound {
             asked_late: 0,
             comparing: Comparing::default(),
             is_too_large: false,
+            is_in_doubt: false,
         }
-    }
-
-    /// Begins where the digests that came with a write's acknowledgements disagreed: `holders` are known to hold `record`, and
-    /// the others that were `heard` are asked for theirs.
-    pub(crate) fn resolve(
-        cx: &mut Context<'_>,
-        replicas: Replicas,
-        round: u8,
-        record: &Record,
-        holders: &Quorum,
-        heard: &Quorum,
-    ) -> ReadRound {
-        let mut read = ReadRound::new(cx, replicas, holders.anew(), round, Wanted::Record);
-        read.phase = ReadPhase::Resolve;
-        for index in 0..replicas.len() {
-            if holders.has_acked(index) {
-                read.set(index, ReplicaAnswer::Record(record.clone()));
-            } else if heard.has_acked(index) {
-                read.ask_record(cx, index);
-            }
-        }
-        read.watch_for_slowness(cx);
-        read
     }
 
     /// If a slow replica could be helped out by one that was not asked, sees to it that time is taken.
@@ -266,7 +248,7 @@ impl ReadRound {
             self.ask_record(cx, index);
         } else {
             let request = cx.op.request(self.round);
-            let is_sent = cx.send(node, &Message::Digest { request, key: cx.key });
+            let is_sent = cx.send(node, &Message::Digest { request, level: self.level, key: cx.key });
             self.set(index, if is_sent { ReplicaAnswer::DigestAsked } else { ReplicaAnswer::Failed });
         }
         !matches!(self.answers.get(index), Some(ReplicaAnswer::Failed))
@@ -275,8 +257,9 @@ impl ReadRound {
     fn ask_record(&mut self, cx: &mut Context<'_>, index: usize) {
         let (node, request) = (self.replicas.contact(index), cx.op.request(self.round));
         let answer = if cx.is_self(node) {
-            cx.read_here(self.round, self.wanted).map_or(ReplicaAnswer::RecordAsked, ReplicaAnswer::Record)
-        } else if cx.send(node, &Message::Read { request, key: cx.key }) {
+            cx.read_here(self.round, self.wanted, self.level)
+                .map_or(ReplicaAnswer::RecordAsked, ReplicaAnswer::Record)
+        } else if cx.send(node, &Message::Read { request, level: self.level, key: cx.key }) {
             ReplicaAnswer::RecordAsked
         } else {
             ReplicaAnswer::Failed
@@ -290,7 +273,7 @@ impl ReadRound {
         };
         let Some(known) = self.answers.get(index) else { return };
         match (&self.phase, response.content) {
-            (ReadPhase::Repair { .. }, Content::Applied { .. } | Content::Overtaken { .. }) => {
+            (ReadPhase::Repair { .. }, Content::Applied | Content::Overtaken { .. }) => {
                 self.quorum.ack(index);
             }
             (ReadPhase::Repair { .. }, Content::Refused(_) | Content::Lost) => self.quorum.fail(index),
@@ -311,7 +294,8 @@ impl ReadRound {
                 self.set(index, ReplicaAnswer::Failed);
             }
             // Who has answered counts: what it held it holds, alive or not.
-            (_, Content::Refused(_) | Content::Lost) if !known.is_there() => {
+            (_, content @ (Content::Refused(_) | Content::Lost)) if !known.is_there() => {
+                self.is_in_doubt |= matches!(content, Content::Refused(Reason::InDoubt));
                 self.set(index, ReplicaAnswer::Failed);
             }
             _ => {}
@@ -514,6 +498,9 @@ impl ReadRound {
     pub(crate) fn timeout(&self) -> Failure {
         if self.is_too_large {
             return Failure::Large;
+        }
+        if self.is_in_doubt {
+            return Failure::InDoubt;
         }
         let acked = match &self.phase {
             ReadPhase::Repair { .. } => self.quorum.acked(),

@@ -66,7 +66,7 @@ impl Operation for ReplayOp {
             return Action::fail(Failure::Unavailable { needed: 1, alive: 0 });
         }
         cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
-        match cx.read_here(READING, Wanted::Record) {
+        match cx.read_here(READING, Wanted::Record, Consistency::One) {
             Some(record) => self.send(cx, record),
             None => Action::Wait,
         }
@@ -77,7 +77,7 @@ impl Operation for ReplayOp {
         match response.content {
             _ if response.from != asked => Action::Wait,
             Content::Found(record) => self.send(cx, record),
-            Content::Applied { .. } | Content::Overtaken { .. } => {
+            Content::Applied | Content::Overtaken { .. } => {
                 cx.env.statistics.replayed += 1;
                 Action::Finish(Outcome::Replayed(std::mem::take(&mut self.record)))
             }

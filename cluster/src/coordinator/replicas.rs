@@ -145,7 +145,7 @@ impl Replicas {
     /// Which of the places that have `answered` a read count. What was acknowledged by others may be unknown to a stale owner, and
     /// to a stand-in. So these count only once every owner that is alive and every keeper has answered, too, or is `excused`.
     pub(crate) fn counting(&self, answered: u8, excused: u8) -> u8 {
-        let witnesses = self.all() & !(self.absent | self.stand_ins) | self.keepers;
+        let witnesses = self.live_owners() | self.keepers;
         if witnesses & !(answered | excused) == 0 { answered } else { answered & !self.doubtful() }
     }
 
@@ -201,6 +201,16 @@ impl Replicas {
     /// to ask them, who have what is new, or the owners, who have the rest.
     fn reachable(&self) -> u8 {
         self.all() & !(self.absent & !(self.stand_ins & !self.full))
+    }
+
+    /// The places whose owner is alive and takes part itself, as a mask.
+    pub(crate) fn live_owners(&self) -> u8 {
+        self.all() & !(self.absent | self.stand_ins)
+    }
+
+    /// The places whose contact is alive, be it the owner or a fallback, as a mask.
+    pub(crate) fn live_contacts(&self) -> u8 {
+        self.all() & (!self.absent | self.stand_ins)
     }
 
     fn all(&self) -> u8 {

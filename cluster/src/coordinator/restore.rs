@@ -47,7 +47,7 @@ impl Operation for RestoreOp {
         if !self.awaited.contains(&response.from) {
             return Action::Wait;
         }
-        if !matches!(response.content, Content::Applied { .. } | Content::Overtaken { .. }) {
+        if !matches!(response.content, Content::Applied | Content::Overtaken { .. }) {
             return self.on_deadline(cx);
         }
         self.awaited.retain(|node| *node != response.from);

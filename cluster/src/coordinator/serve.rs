@@ -4,12 +4,14 @@
 use gyre_storage::{Cell, Extent, KeyRef};
 
 use super::Coordinator;
-use super::forward::{Entrusted, Forwarder};
+use super::accept::Offer;
+use super::forward::Forwarder;
 use super::operation::{Content, Origin};
 use super::read::apply_rows;
 use super::scan::{PAGE_BYTES_MAX, PREFIX_END};
 use super::shell::{LinkId, PeerAnswer, Shell, Ticket};
 use super::write::keep_hints;
+use crate::level::Level;
 use crate::message::{Message, Reason, RequestId, ScanRange};
 use crate::node::NodeId;
 use crate::time::Now;
@@ -30,27 +32,18 @@ impl Coordinator {
         self.env.statistics.served += 1;
         let ticket = |request, answer| Ticket::Peer { link, request, answer };
         match message {
-            Message::Apply { request, row, want_digest, hints } => {
-                if want_digest {
-                    shell.apply_and_read(ticket(request, PeerAnswer::AppliedWithDigest), &row);
-                } else {
-                    let is_overtaken = row.cell == Cell::Register && shell.may_have_newer(&row);
-                    let answer = if is_overtaken { PeerAnswer::Overtaken } else { PeerAnswer::Applied };
-                    shell.apply(ticket(request, answer), &row);
-                }
+            Message::Apply { request, row, hints } => {
+                let is_overtaken = row.cell == Cell::Register && shell.may_have_newer(&row);
+                let answer = if is_overtaken { PeerAnswer::Overtaken } else { PeerAnswer::Applied };
+                shell.apply(ticket(request, answer), &row);
                 keep_hints(shell, self.env.config.node, &row, hints);
             }
-            Message::Entrust { request, forwarded, reply, digest, row } => {
-                let is_taken = self.entrust(from, forwarded, Entrusted { link, request, digest, reply });
-                // If its client no longer waits, the row counts all the same.
-                let otherwise = ticket(request, PeerAnswer::AppliedWithDigest);
-                shell.apply_and_read(if is_taken { Ticket::Op(forwarded) } else { otherwise }, &row);
+            Message::Change { request, asked_at, made_from, holds, quorums, row } => {
+                let offer = Offer::new(row.version, asked_at, made_from, quorums);
+                self.accept(shell, now, from, (link, request), (offer, holds), &row);
             }
-            Message::Change { request, asked_at, made_from, holds, row } => {
-                self.accept(shell, now, from, (link, request), (asked_at, made_from, holds), &row);
-            }
-            Message::Unit { request, asked_at, bytes } => {
-                self.take_unit(shell, now, from, (link, request), asked_at, bytes);
+            Message::Prepare { request, bytes } => {
+                self.serve_prepare(shell, now, from, (link, request), bytes)
             }
             Message::Settle { request, held, is_decided } => {
                 self.settle(shell, now, from, (link, request), held, is_decided);
@@ -62,24 +55,27 @@ impl Coordinator {
                 apply_rows(shell, Ticket::Nobody, key, &record);
             }
             Message::Repair { request, record, .. } if record.is_absent() => {
-                shell.respond(link, &Message::Applied { request, digest: None });
+                shell.respond(link, &Message::Applied { request });
             }
             Message::Repair { request, key, record } => {
                 apply_rows(shell, ticket(request, PeerAnswer::Applied), key, &record);
             }
-            Message::Read { request, key } => {
+            Message::Read { request, level, key } => {
                 let up_to = PeerAnswer::FoundUpTo { bytes: self.env.config.large_bytes };
                 let is_up_to = key.extent == Extent::Ready;
-                read(shell, link, request, key, if is_up_to { up_to } else { PeerAnswer::Found });
+                let answer = if is_up_to { up_to } else { PeerAnswer::Found };
+                self.serve_read(shell, now, ticket(request, answer), key, level);
             }
-            Message::Digest { request, key } => read(shell, link, request, key, PeerAnswer::Digested),
+            Message::Digest { request, level, key } => {
+                self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level)
+            }
             Message::TakeOver { key_hash, asked_at } => shell.take_over(key_hash, asked_at),
             Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify } => {
                 let replicas = self.env.led_here(key, &modify, levels).filter(|_| now.wall <= deadline);
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
                 };
-                let forwarder = Some(Forwarder { node: from, link, request, deadline, asked_at });
+                let forwarder = Some(Forwarder { node: from, deadline, asked_at });
                 let taken_over = is_taken_over.then_some(asked_at);
                 let origin = Origin::Peer { link, request };
                 let modify = (&modify, levels, replicas);
@@ -104,21 +100,18 @@ impl Coordinator {
             _ => {}
         }
     }
-}
 
-/// Reads a record for a peer that wants it, or its digest.
-fn read(shell: &mut dyn Shell, link: LinkId, request: RequestId, key: KeyRef<'_>, wanted: PeerAnswer) {
-    if let Some(record) = shell.read(Ticket::Peer { link, request, answer: wanted }, key) {
-        shell.respond(link, &answer(request, wanted, Content::Found(record)));
+    /// Reads a record for a peer that wants it, or its digest.
+    fn serve_read(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, key: KeyRef<'_>, level: Level) {
+        if let Some(record) = self.env.read_committed(shell, now.mono, ticket, key, level) {
+            self.done(shell, now, ticket, Ok(Content::Found(record)));
+        }
     }
 }
 
 /// The answer to a peer's request, from what the store has made of it.
 pub(super) fn answer(request: RequestId, wanted: PeerAnswer, content: Content) -> Message<'static> {
     match (content, wanted) {
-        (Content::Found(record), PeerAnswer::AppliedWithDigest) => {
-            Message::Applied { request, digest: Some(record.digest()) }
-        }
         (Content::Found(record), PeerAnswer::Digested) => {
             Message::Digested { request, digest: record.digest() }
         }
@@ -128,10 +121,10 @@ pub(super) fn answer(request: RequestId, wanted: PeerAnswer, content: Content) -
             Message::Failed { request, reason: Reason::Large }
         }
         (Content::Found(record), _) => Message::Found { request, record },
-        (Content::Applied { .. }, PeerAnswer::Overtaken) => Message::Overtaken { request, by_change: false },
+        (Content::Applied, PeerAnswer::Overtaken) => Message::Overtaken { request, by_change: false },
         (Content::Overtaken { by_change }, _) => Message::Overtaken { request, by_change },
-        (Content::Applied { .. }, PeerAnswer::HorizonSet) => Message::HorizonSet { request },
-        (Content::Applied { digest }, _) => Message::Applied { request, digest },
+        (Content::Applied, PeerAnswer::HorizonSet) => Message::HorizonSet { request },
+        (Content::Applied, _) => Message::Applied { request },
         (Content::Scanned(page), _) => Message::Scanned { request, page },
         (Content::Counted(counts), _) => Message::Counted { request, counts },
         (Content::Refused(reason), _) => Message::Failed { request, reason },

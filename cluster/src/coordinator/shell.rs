@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gyre_storage::{Hlc, KeyRef, Record, Row, SlotSet, Version};
+use gyre_storage::{Hlc, KeyRef, Record, Row, Slot, SlotSet, Version};
 
 use super::locks::{Claim, Lock};
 use crate::message::{Message, RequestId, ScanRange};
@@ -12,6 +12,7 @@ use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
+use crate::transaction::TransactionId;
 
 /// The shell's name for an operation it started; comes back with the outcome. Means nothing to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,6 +75,8 @@ pub enum Ticket {
     },
     /// For a peer's row that was accepted: the key is unlocked, and the peer told.
     Accepted { link: LinkId, request: RequestId, key_hash: u64 },
+    /// For the write of a transaction's intent, record or rows.
+    Transaction(TransactionId),
     /// For nobody: no result is wanted (bringing one does no harm).
     Nobody,
 }
@@ -81,12 +84,10 @@ pub enum Ticket {
 /// Which message answers a peer's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerAnswer {
-    /// [`Message::Applied`] without a digest.
+    /// [`Message::Applied`].
     Applied,
     /// [`Message::Overtaken`].
     Overtaken,
-    /// [`Message::Applied`] with the digest of the record.
-    AppliedWithDigest,
     /// [`Message::HorizonSet`].
     HorizonSet,
     /// [`Message::Found`].
@@ -152,10 +153,6 @@ pub trait Shell {
     /// (or has failed), unless the ticket is [`Ticket::Nobody`]. Rows of one turn are committed together or in order.
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
 
-    /// As [`apply`](Shell::apply), but what follows the commit is [`local_record`](super::Coordinator::local_record)
-    /// with what the row's key then holds ([`applied`](super::Coordinator::applied) only if the commit has failed).
-    fn apply_and_read(&mut self, ticket: Ticket, row: &Row<'_>);
-
     /// Adds a hint to this turn's batch, so that it is stored together with the rows added before it: `target` misses
     /// the row of `key` of version `missed`. The store may have no room for it (then it does what
     /// [`drop_hint`](Shell::drop_hint) does), and that fails nothing.
@@ -164,6 +161,14 @@ pub trait Shell {
     /// A node misses the row of `key` of version `missed` and no hint can be kept of it: counts that, and marks the key's
     /// slot, durably with this turn's batch, for repair.
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
+
+    /// Adds to this turn's batch that entry `key` of the [transaction log](gyre_storage::Store::transaction_log) is set to `value`, or
+    /// deleted. [`applied`](super::Coordinator::applied) follows as after [`apply`](Shell::apply). A value, like a row, of
+    /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a batch of its own.
+    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
+
+    /// Whether this node has everything of `slot` that it has ever acknowledged: see [`gyre_storage::Store::is_complete`].
+    fn is_complete(&self, slot: Slot) -> bool;
 
     /// Whether this node's store still accepts rows: not once its disk has failed it.
     fn accepts_rows(&self) -> bool {
@@ -194,10 +199,6 @@ pub trait Shell {
     fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
         self.lock(key_hash, op, claim)
     }
-
-    /// Rows of a transaction are about to be stored under this lock, which is held. Until it is given back, [reads](Shell::read) of the key wait,
-    /// for [`WITHHELD_FOR_MAX`](super::WITHHELD_FOR_MAX) at most: whoever is shown these rows finds those of the other keys, too.
-    fn withhold(&mut self, key_hash: u64);
 
     /// Gives the lock back.
     fn unlock(&mut self, key_hash: u64);

@@ -59,10 +59,10 @@ pub struct Statistics {
     pub repairs_background: u64,
     /// Reads that asked a further replica because the first were slow.
     pub speculative_retries: u64,
-    /// Increments done in a single round.
-    pub counter_rounds_single: u64,
-    /// Increments whose replicas disagreed, so that their records had to be fetched.
-    pub counter_rounds_resolved: u64,
+    /// Interrupted transactions that a recovery of this worker has committed.
+    pub recovered_commits: u64,
+    /// Interrupted transactions that a recovery of this worker has aborted.
+    pub recovered_aborts: u64,
     /// Writes with a context that left as many siblings as an operator should hear of.
     pub siblings_many: u64,
     /// Writes with a context that kept only the newest sibling, since there were too many.
@@ -119,6 +119,7 @@ impl Statistics {
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnsettled
+                | Failure::InDoubt
                 | Failure::NobodyLeads,
             ) => ends.unavailable += 1,
             Outcome::Failed(Failure::Timeout { .. }) => ends.timed_out += 1,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::shell::OpId;
 use crate::time::MonoMicros;
 
-/// How long a read waits before it compares large records again.
-pub(crate) const COMPARED_EVERY: Duration = Duration::from_millis(10);
+/// How long an operation waits before it [polls](super::context::Context::poll_soon) again.
+pub(crate) const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// What happens to an operation when its time has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,8 +24,8 @@ pub(crate) enum Alarm {
 pub(crate) struct Timers {
     /// When to ask another replica.
     pub(crate) slow: VecDeque<(MonoMicros, OpId)>,
-    /// Reads that compare large records again, by when they last did.
-    pub(crate) compared: VecDeque<(MonoMicros, OpId)>,
+    /// Operations that poll, by when they last did.
+    pub(crate) polls: VecDeque<(MonoMicros, OpId)>,
     /// Reads, writes, read-modify-writes run here, clocks read for FLUSHDB.
     pub(crate) requests: Deadlines,
     /// Read-modify-writes on another node: a little slower than those here.
@@ -63,7 +63,7 @@ impl Timers {
     pub(crate) fn new(timeout: Duration, scan_timeout: Duration) -> Timers {
         Timers {
             slow: VecDeque::new(),
-            compared: VecDeque::new(),
+            polls: VecDeque::new(),
             requests: Deadlines::after(timeout),
             forwards: Deadlines::after(timeout + timeout / 4),
             scans: Deadlines::after(scan_timeout),
@@ -74,7 +74,7 @@ impl Timers {
     pub(crate) fn pop_due(&mut self, now: MonoMicros, alive: impl Fn(OpId) -> bool) -> Option<(OpId, Alarm)> {
         for (queue, delay, alarm) in [
             (&mut self.slow, Duration::ZERO, Alarm::Slow),
-            (&mut self.compared, COMPARED_EVERY, Alarm::Slow),
+            (&mut self.polls, POLL_EVERY, Alarm::Slow),
             (&mut self.requests.begun, self.requests.delay, Alarm::Deadline),
             (&mut self.forwards.begun, self.forwards.delay, Alarm::Deadline),
             (&mut self.scans.begun, self.scans.delay, Alarm::Deadline),
@@ -96,9 +96,9 @@ impl Timers {
     /// When the next alarm is due, as far as known: the alarm of an operation that has ended may still be counted.
     pub(crate) fn next(&self) -> Option<MonoMicros> {
         let slow = self.slow.front().map(|&(at, _)| at);
-        let compared = self.compared.front().map(|&(at, _)| at + COMPARED_EVERY);
+        let polls = self.polls.front().map(|&(at, _)| at + POLL_EVERY);
         let deadlines = self.deadlines().filter_map(|queue| Some(queue.begun.front()?.0 + queue.delay));
-        slow.into_iter().chain(compared).chain(deadlines).min()
+        slow.into_iter().chain(polls).chain(deadlines).min()
     }
 
     /// Since when the oldest operation is under way, as far as known: as [`Timers::next`].

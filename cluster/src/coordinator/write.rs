@@ -63,7 +63,7 @@ impl Coordinator {
         let row = Row { key, cell: Cell::Register, version, expiry, body };
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         let mut round = WriteRound::new(replicas, quorum, 0, version);
-        round.send(cx, &row, 0);
+        round.send(cx, &row);
         let again = Some(Again { value: value.map(|value| cx.shell.keep(value)), expiry });
         let mut write = WriteOp { round, is_finished: false, again, is_repeated: false, sent_at: now.mono };
         let action = write.advance(cx);
@@ -132,7 +132,7 @@ impl WriteOp {
         let row = Row { key: cx.key, cell: Cell::Register, version, expiry: again.expiry, body };
         let WriteRound { replicas, quorum, round, .. } = self.round;
         self.round = WriteRound::new(replicas, quorum.anew(), round.wrapping_add(1), version);
-        self.round.send(cx, &row, 0);
+        self.round.send(cx, &row);
         (self.again, self.is_repeated, self.sent_at) = (Some(again), true, cx.now.mono);
         self.advance(cx)
     }
@@ -186,24 +186,22 @@ impl WriteRound {
         WriteRound { replicas, quorum, round, version, required: None, full: 0, overtaken: Overtaken::No }
     }
 
-    /// Sends `row` to every contact, with the hints for absent owners. The peers at the places in the mask `digests` are to
-    /// answer with a digest.
-    pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>, digests: u8) {
-        self.send_to(cx, row, u8::MAX, digests);
+    /// Sends `row` to every contact, with the hints for absent owners.
+    pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>) {
+        self.send_to(cx, row, u8::MAX);
     }
 
     /// As [`send`](WriteRound::send), to the places in the mask `places` alone.
-    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, places: u8, digests: u8) {
+    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, places: u8) {
         let (replicas, round) = (self.replicas, self.round);
         for (index, node) in replicas.iter().filter(|(index, _)| places & bit(*index) != 0) {
-            let wants_digest = digests & bit(index) != 0;
             let is_sent = if replicas.has_absent() {
                 let (here, mut ids) = (replicas.index_of(cx.env.config.node), [[0; 8]; PLACES_MAX]);
                 let hints = replicas.hints_at(index, here, &mut ids);
                 // An owner that is back since the operation began has its hint.
-                replicas.is_reachable(index) && cx.apply_at(node, round, row, wants_digest, hints)
+                replicas.is_reachable(index) && cx.apply_at(node, round, row, hints)
             } else {
-                cx.apply_at(node, round, row, wants_digest, HintTargets::NONE)
+                cx.apply_at(node, round, row, HintTargets::NONE)
             };
             if !is_sent {
                 self.quorum.fail(index);
@@ -213,7 +211,7 @@ impl WriteRound {
         if row.body == Body::Tombstone {
             // What is deleted is what makes room. Nobody counts on it, and the hint stays.
             for owner in replicas.full() {
-                cx.apply_at(owner, round, row, false, HintTargets::NONE);
+                cx.apply_at(owner, round, row, HintTargets::NONE);
             }
         }
     }
@@ -233,7 +231,7 @@ impl WriteRound {
             return;
         };
         match response.content {
-            Content::Applied { .. } => self.quorum.ack(index),
+            Content::Applied => self.quorum.ack(index),
             Content::Overtaken { by_change } => {
                 self.quorum.ack(index);
                 let by = if by_change { Overtaken::ByChange } else { Overtaken::ByWrite };
@@ -310,7 +308,6 @@ impl Context<'_> {
         node: NodeId,
         round: u8,
         row: &Row<'_>,
-        want_digest: bool,
         hints: HintTargets<'_>,
     ) -> bool {
         let request = self.op.request(round);
@@ -319,7 +316,7 @@ impl Context<'_> {
             keep_hints(self.shell, node, row, hints);
             return true;
         }
-        let message = Message::Apply { request, row: *row, want_digest, hints };
+        let message = Message::Apply { request, row: *row, hints };
         (self.env.peers.is_complete || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 

@@ -11,11 +11,14 @@ use super::{
     ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, extent, flag,
     kind, reason,
 };
-use crate::level::{Consistency, Level};
+use crate::level::{Consistency, Level, Quorums};
 use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
+use crate::transaction::paxos::{PaxosReply, PaxosRequest};
+use crate::transaction::{Members, TransactionId};
+use crate::wire::{self, Malformed};
 
 impl<'a> Message<'a> {
     /// Reads the message that `bytes` is, all of it.
@@ -29,7 +32,15 @@ impl<'a> Message<'a> {
     pub fn question_in(bytes: &[u8]) -> Option<RequestId> {
         Message::request_in(
             bytes,
-            &[kind::APPLY, kind::REPAIR, kind::MODIFY, kind::CHANGE, kind::UNIT, kind::CHANNELS, kind::RUN],
+            &[
+                kind::APPLY,
+                kind::REPAIR,
+                kind::MODIFY,
+                kind::CHANGE,
+                kind::PREPARE,
+                kind::CHANNELS,
+                kind::RUN,
+            ],
         )
     }
 
@@ -60,27 +71,18 @@ impl<'a> Reader<'a> {
         Ok(match kind {
             kind::APPLY => {
                 let request = self.request()?;
-                let (row, want_digest, hints) = self.row()?;
-                Message::Apply { request, row, want_digest, hints }
+                let (row, hints) = self.row()?;
+                Message::Apply { request, row, hints }
             }
-            kind::ENTRUST => {
-                let (request, forwarded) = (self.request()?, self.request()?);
-                let (reply, digest) = (i64::from_le_bytes(self.array()?), self.u64()?);
-                match self.row()? {
-                    (row, true, HintTargets::NONE) => {
-                        Message::Entrust { request, forwarded, reply, digest, row }
-                    }
-                    _ => return Err(DecodeError::Malformed),
-                }
-            }
-            kind::APPLIED => Message::Applied { request: self.request()?, digest: self.option()? },
+            kind::APPLIED => Message::Applied { request: self.request()? },
             kind::OVERTAKEN => Message::Overtaken { request: self.request()?, by_change: self.bool()? },
             kind::CHANGE => {
                 let (request, asked_at) = (self.request()?, Hlc(self.u64()?));
                 let (made_from, holds) = (self.u64()?, self.bool()?);
+                let quorums = if self.bool()? { Quorums::Strict } else { Quorums::Sloppy };
                 match self.row()? {
-                    (row, false, HintTargets::NONE) => {
-                        Message::Change { request, asked_at, made_from, holds, row }
+                    (row, HintTargets::NONE) => {
+                        Message::Change { request, asked_at, made_from, holds, quorums, row }
                     }
                     _ => return Err(DecodeError::Malformed),
                 }
@@ -91,12 +93,23 @@ impl<'a> Reader<'a> {
                 let (request, held) = (self.request()?, self.request()?);
                 Message::Settle { request, held, is_decided: self.bool()? }
             }
-            kind::UNIT => {
-                let (request, asked_at) = (self.request()?, Hlc(self.u64()?));
-                Message::Unit { request, asked_at, bytes: self.rest() }
+            kind::PREPARE => Message::Prepare { request: self.request()?, bytes: self.rest() },
+            kind::PREPARED => Message::Prepared { request: self.request()? },
+            kind::CANCEL => {
+                Message::Cancel { request: self.request()?, transaction: TransactionId(self.version()?) }
             }
-            kind::READ => Message::Read { request: self.request()?, key: self.key()? },
-            kind::DIGEST => Message::Digest { request: self.request()?, key: self.key()? },
+            kind::PAXOS => {
+                let (request, transaction) = (self.request()?, TransactionId(self.version()?));
+                let (step, members) =
+                    self.last(|reader| Ok((PaxosRequest::read(reader)?, reader.option(Members::read)?)))?;
+                Message::Paxos { request, transaction, step, members }
+            }
+            kind::VOTED => Message::Voted { request: self.request()?, reply: self.last(PaxosReply::read)? },
+            kind::FORGET => Message::Forget { transaction: TransactionId(self.version()?) },
+            kind::READ => Message::Read { request: self.request()?, level: self.level()?, key: self.key()? },
+            kind::DIGEST => {
+                Message::Digest { request: self.request()?, level: self.level()?, key: self.key()? }
+            }
             kind::FOUND => Message::Found { request: self.request()?, record: self.record()? },
             kind::DIGESTED => Message::Digested { request: self.request()?, digest: self.u64()? },
             kind::REPAIR => {
@@ -169,14 +182,14 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A row, whether a digest is wanted, and who misses the row.
-    fn row(&mut self) -> Result<(Row<'a>, bool, HintTargets<'a>), DecodeError> {
+    /// A row, and the nodes that miss it.
+    fn row(&mut self) -> Result<(Row<'a>, HintTargets<'a>), DecodeError> {
         let flags = self.u8()?;
         let key = self.key()?;
         let version = self.version()?;
         let expiry = if flags & flag::EXPIRY != 0 { Some(UnixMillis(self.u64()?)) } else { None };
         let hints = if flags & flag::HINT != 0 { self.hint_targets()? } else { HintTargets::NONE };
-        let (cell, body) = match flags & !(flag::WANT_DIGEST | flag::HINT) {
+        let (cell, body) = match flags & !flag::HINT {
             flag::TOMBSTONE => (Cell::Register, Body::Tombstone),
             flag::COUNTER => {
                 let cell = Cell::Counter { actor: self.u64()? };
@@ -199,7 +212,16 @@ impl<'a> Reader<'a> {
                 (Cell::Register, Body::string(self.rest(), form.ok_or(DecodeError::Malformed)?))
             }
         };
-        Ok((Row { key, cell, version, expiry, body }, flags & flag::WANT_DIGEST != 0, hints))
+        Ok((Row { key, cell, version, expiry, body }, hints))
+    }
+
+    /// The rest of the message, as `read` decodes it.
+    fn last<T>(
+        &mut self,
+        read: impl FnOnce(&mut wire::Reader<'a>) -> Result<T, Malformed>,
+    ) -> Result<T, DecodeError> {
+        let mut reader = wire::Reader::new(self.rest());
+        read(&mut reader).ok().filter(|_| reader.end().is_ok()).ok_or(DecodeError::Malformed)
     }
 
     /// At least one: the flag says so.
@@ -224,6 +246,7 @@ impl<'a> Reader<'a> {
             reason::LARGE => Reason::Large,
             reason::OVERLOADED => Reason::Overloaded,
             reason::BUSY => Reason::Busy,
+            reason::IN_DOUBT => Reason::InDoubt,
             reason::NOT_REPLICA => Reason::NotReplica,
             reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
             reason::TIMEOUT => Reason::Timeout { needed, acked: count },

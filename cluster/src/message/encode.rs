@@ -3,36 +3,28 @@
 use gyre_storage::{Body, Cell, Change, Extent, Form, KeyCount, KeyRef, LiveKey, Row, Version};
 
 use super::{HintTargets, Message, Reason, RequestId, ScanRange, extent, flag, kind, reason};
+use crate::level::{Level, Quorums};
+use crate::wire;
 
 impl Message<'_> {
     /// Appends the message without its [`tail`](Message::tail) to `out`.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         match self {
-            Message::Apply { request, row, want_digest, hints } => {
+            Message::Apply { request, row, hints } => {
                 put_kind(out, kind::APPLY, *request);
-                put_row(out, row, *want_digest, *hints);
+                put_row(out, row, *hints);
             }
-            Message::Entrust { request, forwarded, reply, digest, row } => {
-                put_kind(out, kind::ENTRUST, *request);
-                put_u64(out, forwarded.0);
-                out.extend_from_slice(&reply.to_le_bytes());
-                put_u64(out, *digest);
-                put_row(out, row, true, HintTargets::NONE);
-            }
-            Message::Applied { request, digest } => {
-                put_kind(out, kind::APPLIED, *request);
-                put_option(out, *digest);
-            }
+            Message::Applied { request } => put_kind(out, kind::APPLIED, *request),
             Message::Overtaken { request, by_change } => {
                 put_kind(out, kind::OVERTAKEN, *request);
                 out.push(u8::from(*by_change));
             }
-            Message::Change { request, asked_at, made_from, holds, row } => {
+            Message::Change { request, asked_at, made_from, holds, quorums, row } => {
                 put_kind(out, kind::CHANGE, *request);
                 put_u64(out, asked_at.0);
                 put_u64(out, *made_from);
-                out.push(u8::from(*holds));
-                put_row(out, row, false, HintTargets::NONE);
+                out.extend([*holds, *quorums == Quorums::Strict].map(u8::from));
+                put_row(out, row, HintTargets::NONE);
             }
             Message::Apart { request } => put_kind(out, kind::APART, *request),
             Message::Held { request, held } => {
@@ -44,18 +36,37 @@ impl Message<'_> {
                 put_u64(out, held.0);
                 out.push(u8::from(*is_decided));
             }
-            Message::Unit { request, asked_at, .. } => {
-                put_kind(out, kind::UNIT, *request);
-                put_u64(out, asked_at.0);
+            Message::Prepare { request, .. } => put_kind(out, kind::PREPARE, *request),
+            Message::Prepared { request } => put_kind(out, kind::PREPARED, *request),
+            Message::Cancel { request, transaction } => {
+                put_kind(out, kind::CANCEL, *request);
+                put_version(out, transaction.0);
             }
-            Message::Read { request, key } => put_keyed(out, kind::READ, *request, key),
-            Message::Digest { request, key } => put_keyed(out, kind::DIGEST, *request, key),
+            Message::Paxos { request, transaction, step, members } => {
+                put_kind(out, kind::PAXOS, *request);
+                put_version(out, transaction.0);
+                step.put(out);
+                wire::put_option(out, members.as_ref(), |out, members| members.put(out));
+            }
+            Message::Voted { request, reply } => {
+                put_kind(out, kind::VOTED, *request);
+                reply.put(out);
+            }
+            Message::Forget { transaction } => {
+                out.push(kind::FORGET);
+                put_version(out, transaction.0);
+            }
+            Message::Read { request, level, key } => put_read(out, kind::READ, *request, *level, key),
+            Message::Digest { request, level, key } => put_read(out, kind::DIGEST, *request, *level, key),
             Message::Found { request, .. } => put_kind(out, kind::FOUND, *request),
             Message::Digested { request, digest } => {
                 put_kind(out, kind::DIGESTED, *request);
                 put_u64(out, *digest);
             }
-            Message::Repair { request, key, .. } => put_keyed(out, kind::REPAIR, *request, key),
+            Message::Repair { request, key, .. } => {
+                put_kind(out, kind::REPAIR, *request);
+                put_key(out, key);
+            }
             Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify } => {
                 put_kind(out, kind::MODIFY, *request);
                 put_u64(out, deadline.0);
@@ -164,12 +175,10 @@ impl Message<'_> {
     /// What follows the head: the message's value, record or document; empty for the others.
     pub fn tail(&self) -> &[u8] {
         match self {
-            Message::Apply { row, .. } | Message::Entrust { row, .. } | Message::Change { row, .. } => {
-                match row.body {
-                    Body::Value(value) | Body::Formed(_, value) | Body::Siblings { set: value, .. } => value,
-                    Body::Tombstone | Body::Counter { .. } => &[],
-                }
-            }
+            Message::Apply { row, .. } | Message::Change { row, .. } => match row.body {
+                Body::Value(value) | Body::Formed(_, value) | Body::Siblings { set: value, .. } => value,
+                Body::Tombstone | Body::Counter { .. } => &[],
+            },
             Message::Found { record, .. } | Message::Repair { record, .. } => record.encoded(),
             Message::Topology { bytes }
             | Message::Forming { bytes }
@@ -179,7 +188,7 @@ impl Message<'_> {
             | Message::Decide { bytes }
             | Message::Used { bytes }
             | Message::Channels { bytes, .. }
-            | Message::Unit { bytes, .. }
+            | Message::Prepare { bytes, .. }
             | Message::Run { bytes, .. }
             | Message::Told { bytes, .. } => bytes,
             _ => &[],
@@ -194,7 +203,7 @@ impl Message<'_> {
 }
 
 /// Flags and row, without a value or siblings, which are the message's tail.
-fn put_row(out: &mut Vec<u8>, row: &Row<'_>, want_digest: bool, hints: HintTargets<'_>) {
+fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
     let body = match row.body {
         _ if row.cell == Cell::Patch => flag::PATCH,
         Body::Tombstone => flag::TOMBSTONE,
@@ -205,7 +214,7 @@ fn put_row(out: &mut Vec<u8>, row: &Row<'_>, want_digest: bool, hints: HintTarge
     };
     let expiry = if row.expiry.is_some() { flag::EXPIRY } else { 0 };
     let hint = if hints.is_empty() { 0 } else { flag::HINT };
-    out.push(body | expiry | hint | if want_digest { flag::WANT_DIGEST } else { 0 });
+    out.push(body | expiry | hint);
     put_key(out, &row.key);
     put_version(out, row.version);
     if let Some(expiry) = row.expiry {
@@ -236,6 +245,7 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
         Reason::Large => (reason::LARGE, 0, 0),
         Reason::Overloaded => (reason::OVERLOADED, 0, 0),
         Reason::Busy => (reason::BUSY, 0, 0),
+        Reason::InDoubt => (reason::IN_DOUBT, 0, 0),
         Reason::NotReplica => (reason::NOT_REPLICA, 0, 0),
         Reason::Unavailable { needed, alive } => (reason::UNAVAILABLE, needed, alive),
         Reason::Timeout { needed, acked } => (reason::TIMEOUT, needed, acked),
@@ -258,8 +268,9 @@ fn put_kind(out: &mut Vec<u8>, kind: u8, request: RequestId) {
     put_u64(out, request.0);
 }
 
-fn put_keyed(out: &mut Vec<u8>, kind: u8, request: RequestId, key: &KeyRef<'_>) {
+fn put_read(out: &mut Vec<u8>, kind: u8, request: RequestId, level: Level, key: &KeyRef<'_>) {
     put_kind(out, kind, request);
+    out.push(level.to_byte());
     put_key(out, key);
 }
 

@@ -8,8 +8,8 @@
 //! | kind | message | fields |
 //! |---|---|---|
 //! | 1 | Apply | request, flags, key, version, [expiry], [count, hint targets], actor, base, sum ∣ value |
-//! | 2 | Applied | request, 0 ∣ 1, digest |
-//! | 3, 4 | Read, Digest | request, key |
+//! | 2 | Applied | request |
+//! | 3, 4 | Read, Digest | request, level, key |
 //! | 5 | Found | request, record |
 //! | 6 | Digested | request, digest |
 //! | 7 | Repair | request, key, record |
@@ -28,11 +28,10 @@
 //! | 23 | Gossip | the step |
 //! | 24 | KeepHint | target, version missed, key |
 //! | 25 | Exchange | the step |
-//! | 26 | Entrust | request, request forwarded, reply, digest, then from its flags on as Apply |
 //! | 27 | Underway | request |
 //! | 28 | Routed | epoch |
 //! | 29 | Overtaken | request, by a change 0 ∣ 1 |
-//! | 30 | Change | request, asked at, digest, holds 0 ∣ 1, then from its flags on as Apply |
+//! | 30 | Change | request, asked at, digest, holds 0 ∣ 1, is strict 0 ∣ 1, then from its flags on as Apply |
 //! | 31 | Apart | request |
 //! | 32 | Held | request, the receiver's own |
 //! | 33 | Settle | request, that of Held, is decided 0 ∣ 1 |
@@ -40,10 +39,14 @@
 //! | 35 | Closing | |
 //! | 36 | AskChanges | asked at, process, from |
 //! | 37 | Changes | asked at, process, next, 0 ∣ 1, { database, key, version } |
-//! | 38 | Unit | request, asked at, the parts |
 //! | 40 | Purge | the statement |
 //! | 41 | Decide | the step |
 //! | 42 | Used | { hash of a key, reads } |
+//! | 43, 44 | Prepare, Prepared | request, [the intent] |
+//! | 45 | Cancel | request, transaction |
+//! | 46 | Paxos | request, transaction, the step, 0 ∣ 1 members |
+//! | 47 | Voted | request, the reply |
+//! | 48 | Forget | transaction |
 //! | 50 | Channels | request, the step |
 //! | 51 | Told | request, the answer |
 //! | 52 | Run | request, the commands |
@@ -64,6 +67,8 @@ use crate::node::NodeId;
 use crate::ring::PLACES_MAX;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
+use crate::transaction::paxos::{PaxosReply, PaxosRequest};
+use crate::transaction::{Members, TransactionId};
 
 /// Names a request in its answer. Chosen by the asking node and meaningless to the answering one;
 /// [`RequestId::NONE`] wants no answer.
@@ -143,6 +148,8 @@ pub enum Reason {
     Overloaded,
     /// Somebody else is changing a key; it has done nothing.
     Busy,
+    /// It holds the intent of a transaction whose outcome it cannot learn; it has done nothing.
+    InDoubt,
     /// By its own ring it is no replica of the key, or the request came too late; it has done nothing.
     NotReplica,
     /// As primary of a read-modify-write it saw too few replicas alive; it has done nothing.
@@ -191,17 +198,11 @@ pub enum Message<'a> {
     Apply {
         request: RequestId,
         row: Row<'a>,
-        /// Whether the answer shall carry the digest of the record as it stands then.
-        want_digest: bool,
         /// Replicas that miss the row: the receiver keeps a hint for each, in the same batch.
         hints: HintTargets<'a>,
     },
     /// The row, or the repair, is in the store, as durable as its fsync policy makes it.
-    Applied {
-        request: RequestId,
-        /// The digest of the record afterwards, if it was asked for.
-        digest: Option<u64>,
-    },
+    Applied { request: RequestId },
     /// The same, of a row that was applied; but the key may have held a newer string by then.
     Overtaken {
         request: RequestId,
@@ -218,6 +219,7 @@ pub enum Message<'a> {
         made_from: u64,
         /// Whether it is to be kept until a [`Message::Settle`] says that it is decided. Then the answer is [`Message::Held`].
         holds: bool,
+        quorums: Quorums,
         row: Row<'a>,
     },
     /// It is another record, and nothing was stored.
@@ -229,21 +231,30 @@ pub enum Message<'a> {
         held: RequestId,
     },
     /// The row of a [`Message::Held`] is decided, and to be stored: answered by [`Message::Applied`] or [`Message::Failed`]. Or it is to be
-    /// dropped, and nothing answered. Without `held` it is about the [`Message::Unit`] of this `request`, which has not been answered yet: it is
-    /// to wait for no key any more if it is decided without the receiver, or to be forgotten.
+    /// dropped, and nothing answered.
     Settle { request: RequestId, held: RequestId, is_decided: bool },
-    /// Keep the rows of a [transaction](crate::transaction) if all its keys that the receiver owns are as it has seen them. Answered by
-    /// [`Message::Held`], or if there are no rows by [`Message::Applied`]; otherwise by [`Message::Apart`] or [`Message::Failed`]. A
-    /// [`Message::Settle`] has them stored, and one that wants no answer the keys unlocked.
-    Unit {
+    /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction only reads. Answered by
+    /// [`Message::Prepared`], by [`Message::Apart`] if a key has changed, or by [`Message::Failed`].
+    Prepare { request: RequestId, bytes: &'a [u8] },
+    /// The keys are as the transaction has read them, and stay so until it is decided.
+    Prepared { request: RequestId },
+    /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not answered.
+    Cancel { request: RequestId, transaction: TransactionId },
+    /// A step towards the decision of a transaction. Answered by [`Message::Voted`] or [`Message::Failed`].
+    Paxos {
         request: RequestId,
-        /// When it ran first: the older comes first where two want the same keys.
-        asked_at: Hlc,
-        bytes: &'a [u8],
+        transaction: TransactionId,
+        step: PaxosRequest,
+        /// For a receiver that has no record yet. The coordinator sends none: it addresses only participants that have prepared.
+        members: Option<Members>,
     },
+    /// The reply to a [`Message::Paxos`].
+    Voted { request: RequestId, reply: PaxosReply },
+    /// Delete the record of a transaction: no node needs its decision any more. Not answered.
+    Forget { transaction: TransactionId },
     /// Send the record of this key, or as much of it as it [asks for](gyre_storage::Extent). Answered by [`Message::Found`] or
-    /// [`Message::Failed`].
-    Read { request: RequestId, key: KeyRef<'a> },
+    /// [`Message::Failed`]. The `level` of the read says whether it waits for the intents of transactions.
+    Read { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The record of a key.
     Found {
         request: RequestId,
@@ -251,7 +262,7 @@ pub enum Message<'a> {
         record: Record,
     },
     /// Send the digest of the record of this key. Answered by [`Message::Digested`].
-    Digest { request: RequestId, key: KeyRef<'a> },
+    Digest { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The digest of the record of a key.
     Digested {
         request: RequestId,
@@ -285,19 +296,6 @@ pub enum Message<'a> {
     TakeOver { key_hash: u64, asked_at: Hlc },
     /// The sender ends this link. It has not begun, nor will, any [`Message::Modify`] that it has not answered by now.
     Closing,
-    /// Store this row of an increment that the receiver has forwarded, and which the sender, its primary, has stored.
-    /// If the receiver's record then is the sender's, that is a quorum of two: the receiver may give its client the
-    /// reply. Answered as a [`Message::Apply`] that wants a digest, by the link it came on.
-    Entrust {
-        request: RequestId,
-        /// The receiver's own request, a [`Message::Modify`].
-        forwarded: RequestId,
-        /// What to answer the client.
-        reply: i64,
-        /// The digest of the sender's record with the row.
-        digest: u64,
-        row: Row<'a>,
-    },
     /// How a read-modify-write ended.
     Modified {
         request: RequestId,
@@ -422,10 +420,9 @@ impl<'a> Message<'a> {
             | Message::Digest { request, .. }
             | Message::Repair { request, .. }
             | Message::Modify { request, .. }
-            | Message::Entrust { request, .. }
             | Message::Change { request, .. }
             | Message::Settle { request, .. }
-            | Message::Unit { request, .. }
+            | Message::Prepare { request, .. }
             | Message::Scan { request, .. }
             | Message::Count { request, .. }
             | Message::ClockRead { request }
@@ -481,7 +478,6 @@ pub(crate) mod kind {
     pub(crate) const GOSSIP: u8 = 23;
     pub(crate) const KEEP_HINT: u8 = 24;
     pub(crate) const EXCHANGE: u8 = 25;
-    pub(crate) const ENTRUST: u8 = 26;
     pub(crate) const UNDERWAY: u8 = 27;
     pub(crate) const ROUTED: u8 = 28;
     pub(crate) const OVERTAKEN: u8 = 29;
@@ -493,10 +489,15 @@ pub(crate) mod kind {
     pub(crate) const CLOSING: u8 = 35;
     pub(crate) const ASK_CHANGES: u8 = 36;
     pub(crate) const CHANGES: u8 = 37;
-    pub(crate) const UNIT: u8 = 38;
     pub(crate) const PURGE: u8 = 40;
     pub(crate) const DECIDE: u8 = 41;
     pub(crate) const USED: u8 = 42;
+    pub(crate) const PREPARE: u8 = 43;
+    pub(crate) const PREPARED: u8 = 44;
+    pub(crate) const CANCEL: u8 = 45;
+    pub(crate) const PAXOS: u8 = 46;
+    pub(crate) const VOTED: u8 = 47;
+    pub(crate) const FORGET: u8 = 48;
     pub(crate) const CHANNELS: u8 = 50;
     pub(crate) const TOLD: u8 = 51;
     pub(crate) const RUN: u8 = 52;
@@ -511,7 +512,6 @@ pub(crate) mod extent {
 
 /// Flags of a row.
 pub(crate) mod flag {
-    pub(crate) const WANT_DIGEST: u8 = 1;
     pub(crate) const EXPIRY: u8 = 2;
     pub(crate) const TOMBSTONE: u8 = 4;
     pub(crate) const COUNTER: u8 = 8;
@@ -533,4 +533,5 @@ pub(crate) mod reason {
     pub(crate) const DISK_FULL: u8 = 6;
     pub(crate) const LARGE: u8 = 7;
     pub(crate) const BUSY: u8 = 8;
+    pub(crate) const IN_DOUBT: u8 = 9;
 }

@@ -8,12 +8,15 @@ use gyre_storage::{
 use proptest::prelude::*;
 
 use super::{ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
+use crate::level::Level;
 use crate::level::{Consistency, Quorums};
 use crate::modify::context::CausalContext;
 use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
+use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
+use crate::transaction::{Members, TransactionId};
 
 fn encoded(message: &Message<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -94,29 +97,30 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         0 => {
             let form = [None, Some(Form::Text), Some(Form::Raw)][value.len() % 3];
             let row = row(Cell::Register, Body::string(value, form), expiry);
-            Message::Apply { request, row, want_digest: *choice, hints }
+            Message::Apply { request, row, hints }
         }
         1 => {
             let row = row(Cell::Register, Body::Tombstone, None);
-            Message::Apply { request, row, want_digest: *choice, hints }
+            Message::Apply { request, row, hints }
         }
         2 => {
             let row = row(Cell::Counter { actor: *number }, counter, None);
-            Message::Apply { request, row, want_digest: *choice, hints }
+            Message::Apply { request, row, hints }
         }
-        3 => Message::Applied { request, digest: *option },
+        3 => Message::Applied { request },
         4 if *choice => Message::Overtaken { request, by_change: value.is_empty() },
         4 => Message::Read {
             request,
+            level: Level::strict(Consistency::All),
             key: key.to(if value.is_empty() { Extent::Ready } else { Extent::Places(value) }),
         },
         5 => Message::Found { request, record: record.clone() },
         6 if *choice => Message::Apart { request },
-        6 => Message::Digest { request, key },
+        6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
         7 if *choice => {
             let row = row(Cell::Register, Body::Value(value), expiry);
             let (asked_at, holds) = (Hlc(*id), expiry.is_none());
-            Message::Change { request, asked_at, made_from: *number, holds, row }
+            Message::Change { request, asked_at, made_from: *number, holds, quorums: Quorums::Strict, row }
         }
         7 => Message::Digested { request, digest: *number },
         8 => Message::Repair { request, key, record: record.clone() },
@@ -147,6 +151,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         15 if *choice => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },
+        15 if expiry.is_none() => Message::Failed { request, reason: Reason::InDoubt },
         15 => Message::Failed { request, reason: Reason::NotReplica },
         16 if *choice => Message::Underway { request },
         16 => Message::Failed { request, reason: Reason::Overloaded },
@@ -199,7 +204,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         31 => {
             let body = Body::Siblings { base: version, set: &set };
             let row = row(Cell::Siblings { actor: *number }, body, None);
-            Message::Apply { request, row, want_digest: *choice, hints }
+            Message::Apply { request, row, hints }
         }
         32 => {
             let levels = Levels::from((Consistency::Quorum, Consistency::One));
@@ -211,10 +216,28 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             Message::Modify { request, key, deadline, asked_at, is_taken_over: false, levels, modify }
         }
         34 if *choice => Message::Run { request, bytes: value },
-        34 => Message::Unit { request, asked_at: Hlc(7), bytes: &context },
+        34 => Message::Prepare { request, bytes: &context },
         33 => {
-            let row = row(Cell::Counter { actor: *number }, counter, None);
-            Message::Entrust { request, forwarded: RequestId(*number), reply: -3, digest: *id, row }
+            let (transaction, ballot) = (TransactionId(version), Ballot { round: u32::from(*db), node: *id });
+            let decision = if *choice { Decision::Commit } else { Decision::Abort };
+            let nodes = vec![NodeId(*id), NodeId(*number)];
+            let members = option.map(|epoch| Members { acceptors: nodes.clone(), nodes, slot: 7, epoch });
+            let paxos = |step| Message::Paxos { request, transaction, step, members };
+            let (voted, vote) = (|reply| Message::Voted { request, reply }, Vote { ballot, decision });
+            match number % 12 {
+                0 => Message::Prepared { request },
+                1 => Message::Cancel { request, transaction },
+                2 => Message::Forget { transaction },
+                3 => paxos(PaxosRequest::Commit { is_decisive: *choice }),
+                4 => paxos(PaxosRequest::Promise(ballot)),
+                5 => paxos(PaxosRequest::Accept(vote)),
+                6 => paxos(PaxosRequest::Decide(decision)),
+                7 => voted(PaxosReply::Promised { ballot, accepted: option.map(|_| vote) }),
+                8 => voted(PaxosReply::Accepted(ballot)),
+                9 => voted(PaxosReply::Rejected(ballot)),
+                10 => voted(PaxosReply::Decided(decision)),
+                _ => voted(PaxosReply::Abstained),
+            }
         }
         _ => {
             let reading = ClockReading { wall_us: number.wrapping_mul(3), time_us: *option };
@@ -277,8 +300,12 @@ fn databases_that_end_before_they_begin_are_damage() {
 
 #[test]
 fn a_length_beyond_the_message_allocates_nothing() {
-    let mut bytes = encoded(&Message::Read { request: RequestId(1), key: KeyRef::new(0, b"k") });
-    let length_at = 1 + 8 + 1;
+    let mut bytes = encoded(&Message::Read {
+        request: RequestId(1),
+        level: Consistency::One.into(),
+        key: KeyRef::new(0, b"k"),
+    });
+    let length_at = 1 + 8 + 1 + 1;
     bytes[length_at..length_at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
     let scanned = Message::Scanned { request: RequestId(1), page: KeysPage::default() };
@@ -298,7 +325,7 @@ fn a_large_value_stays_out_of_the_head() {
         body: Body::Value(&value),
     };
     let hints = HintTargets::NONE;
-    let message = Message::Apply { request: RequestId(1), row, want_digest: false, hints };
+    let message = Message::Apply { request: RequestId(1), row, hints };
     let mut head = Vec::new();
     message.encode_head(&mut head);
     assert!(head.len() < 64);
@@ -316,7 +343,7 @@ fn the_encoding_of_an_apply_does_not_change() {
     };
     let ids = [7u64.to_le_bytes()];
     for (flags, hints) in [(2, HintTargets::NONE), (18, HintTargets::new(&ids).unwrap())] {
-        let bytes = encoded(&Message::Apply { request: RequestId(0x0a0b), row, want_digest: false, hints });
+        let bytes = encoded(&Message::Apply { request: RequestId(0x0a0b), row, hints });
         let mut expected = vec![1, 0x0b, 0x0a, 0, 0, 0, 0, 0, 0, flags, 3, 3, 0, 0, 0];
         expected.extend_from_slice(b"key");
         expected.extend_from_slice(&[2, 1, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
@@ -340,7 +367,7 @@ fn an_apply_names_between_one_and_eight_hint_targets_or_has_no_flag() {
     assert_eq!(HintTargets::new(&[[1; 8]; 9]), None);
     let ids = [[1; 8]; 7];
     let hints = HintTargets::new(&ids).unwrap();
-    let bytes = encoded(&Message::Apply { request: RequestId(1), row, want_digest: false, hints });
+    let bytes = encoded(&Message::Apply { request: RequestId(1), row, hints });
     let count_at = bytes.len() - 7 * 8 - 1;
     assert_eq!(bytes[count_at], 7);
     for count in [0, 6, 8, 255] {

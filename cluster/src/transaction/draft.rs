@@ -2,9 +2,7 @@
 
 use std::ops::Range;
 
-use gyre_storage::{
-    Cell, Extent, KeyRef, KeysPage, LiveKey, Record, SlotSet, UnixMillis, Version, parse_integer,
-};
+use gyre_storage::{Cell, Extent, KeyRef, KeysPage, LiveKey, Record, SlotSet, UnixMillis, Version};
 use hashbrown::HashTable;
 
 use super::Part;
@@ -126,11 +124,7 @@ impl Draft {
 
     /// What there is to commit.
     pub fn into_parts(self) -> Vec<Part> {
-        let part = |drafted: Drafted| {
-            let is_number = drafted.rows.register().is_some()
-                && (is_number(&drafted.seen) || is_number(&drafted.present));
-            Part { is_number, ..Part::new(drafted.key, drafted.seen.digest(), drafted.rows) }
-        };
+        let part = |drafted: Drafted| Part::new(drafted.key, drafted.seen.digest(), drafted.rows);
         self.keys.into_iter().map(part).collect()
     }
 
@@ -157,12 +151,6 @@ impl Draft {
         let written = self.written().filter(|(key, ..)| is_counted(key.key()));
         written.map(|(_, seen, present)| i64::from(present.is_live(now)) - i64::from(seen.is_live(now))).sum()
     }
-}
-
-/// Whether others may add to it without looking at it first.
-fn is_number(record: &Record) -> bool {
-    let string = record.register().and_then(|register| register.value);
-    record.counters().next().is_some() || string.is_some_and(|string| parse_integer(string).is_some())
 }
 
 #[cfg(test)]

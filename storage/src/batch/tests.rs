@@ -59,10 +59,6 @@ fn a_string_goes_if_a_newer_one_follows_and_nothing_depends_on_it() {
     ] {
         assert_eq!(of(&[kept, newer]).len(), 2, "{:?}", (kept.key, kept.cell, kept.version, kept.expiry));
     }
-    let mut asking = Batch::default();
-    asking.push_asking(&row(None));
-    asking.push(&newer);
-    assert_eq!(asking.len(), 2);
 }
 
 #[test]

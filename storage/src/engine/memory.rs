@@ -152,7 +152,7 @@ impl Disk {
     }
 
     fn entries(&self, family: Family) -> &Entries {
-        let [rows, expiry, meta, hints, tree, dirty] = &self.families;
+        let [rows, expiry, meta, hints, tree, dirty, transactions] = &self.families;
         match family {
             Family::Rows => rows,
             Family::Expiry => expiry,
@@ -160,11 +160,12 @@ impl Disk {
             Family::Hints => hints,
             Family::Tree => tree,
             Family::Dirty => dirty,
+            Family::Transactions => transactions,
         }
     }
 
     fn entries_mut(&mut self, family: Family) -> &mut Entries {
-        let [rows, expiry, meta, hints, tree, dirty] = &mut self.families;
+        let [rows, expiry, meta, hints, tree, dirty, transactions] = &mut self.families;
         match family {
             Family::Rows => rows,
             Family::Expiry => expiry,
@@ -172,6 +173,7 @@ impl Disk {
             Family::Hints => hints,
             Family::Tree => tree,
             Family::Dirty => dirty,
+            Family::Transactions => transactions,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{Ordering, fence};
 
 use super::Store;
-use crate::batch::{Batch, ReadBack, StagedRow};
+use crate::batch::{Batch, StagedRow};
 use crate::cache;
 use crate::changes::Change;
 use crate::encode::{decode_row_key, decode_row_value, row_of};
@@ -65,11 +65,11 @@ impl Store {
     /// from what it holds itself, and would undo the one refused: so that is stored once there is room, before any other. (A
     /// store that stays shut is opened again by a process that is another actor.)
     fn keep_refused(&self, batch: &mut Batch) {
-        let mut refused = self.refused.lock();
+        let (mut refused, own) = (self.refused.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
         for staged in chunks.flatten() {
             if let Some(Parsed { key, row, .. }) = parse(&staged)
-                && matches!(row.cell, Cell::Counter { .. } | Cell::Siblings { .. })
+                && matches!(row.cell, Cell::Counter { actor } | Cell::Siblings { actor } if Some(actor) == own)
             {
                 refused.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
             }
@@ -135,11 +135,11 @@ impl Store {
         Ok(())
     }
 
-    /// Takes the rows of `batch`, which are written, into the row cache and the census, and reads back those that ask for it.
+    /// Takes the rows of `batch`, which are written, into the row cache and the census.
     fn finish(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
         let counted = self.counted();
-        let (mut changes, mut read_back) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
         let (scratch, chunks) = batch.staged(cache::TOUCHED_MAX);
         for chunk in chunks {
             self.cache.touch(chunk.clone().map(|staged| staged.hash));
@@ -154,9 +154,6 @@ impl Store {
                     self.cache.finish(staged.hash, staged.begun, &row, &counted, scratch)
                 };
                 changes.extend(change.map(|change| (key.slot(), key.db, change)));
-                if staged.is_asking {
-                    read_back.push(self.read_back(key, staged.hash));
-                }
             }
         }
         // Who asks now whether a change has not seen these rows sees every change that has not: see `Latest::begin_change`. And who has
@@ -168,19 +165,6 @@ impl Store {
             Some(Change { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
         self.census.apply(&changes, &counted.horizons);
-        batch.put_read_back(read_back);
-    }
-
-    /// What `key`, of which a row was just committed, holds. It hashes to `hash`; of its position the prefix is enough.
-    fn read_back(&self, key: KeyRef<'_>, hash: u64) -> ReadBack {
-        if let Some(record) = self.cache.peek(key, hash) {
-            return ReadBack::Record(self.under_horizon(key.db, self.hide_dead(key, record)));
-        }
-        // Whoever reads it from disk meets the error again.
-        match self.try_read(KeyRef::new(key.db, key.key)) {
-            Ok(Some(record)) => ReadBack::Record(record),
-            Ok(None) | Err(_) => ReadBack::Unknown { db: key.db, key: key.key.to_vec() },
-        }
     }
 }
 

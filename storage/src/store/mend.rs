@@ -7,7 +7,7 @@ use crate::error::StorageError;
 use crate::family::Family;
 use crate::hints;
 use crate::incomplete;
-use crate::key::{Extent, KeyRef};
+use crate::key::{Extent, KeyRef, Slot};
 use crate::read::{self, Found, Strings};
 use crate::record::Record;
 use crate::slots::{SlotRun, SlotSet};
@@ -18,6 +18,11 @@ impl Store {
     /// What is known of damage on disk.
     pub fn damage(&self) -> DamageStats {
         DamageStats { incomplete_slots: self.incomplete.all().len() as u64, ..self.engine.damage() }
+    }
+
+    /// Whether `slot` is complete: nothing that this node has acknowledged of it may have been lost. See [`Store::distrust`].
+    pub fn is_complete(&self, slot: Slot) -> bool {
+        self.incomplete.check(std::iter::once(slot)).is_ok()
     }
 
     /// Replaces the store's files, in which [damage](Store::damage) was met, by a copy of all that can be read. It is read and
@@ -83,7 +88,7 @@ impl Store {
     /// The record of `key` as far as it is here, also if rows may be missing: for repair, which brings them. May touch the
     /// disk. `None` as of [`Store::read_ready`].
     pub fn read_held(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
-        if self.incomplete.check(std::iter::once(key.slot())).is_ok() {
+        if self.is_complete(key.slot()) {
             return self.read_ready(key, true);
         }
         let found = match key.extent {

@@ -74,7 +74,10 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     };
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
     disk.set_room(Some(20));
-    let refused = commit(&store, &[row(b"a", 2, Body::Value(b"2")), counted(2, 5)]).unwrap_err();
+    let mut batch = store.batch().of_actor(7);
+    let foreign = Row { cell: Cell::Counter { actor: 8 }, ..counted(3, 1) };
+    [row(b"a", 2, Body::Value(b"2")), counted(2, 5), foreign].iter().for_each(|row| batch.push(row));
+    let refused = store.commit(&mut batch).unwrap_err();
     assert!(matches!(refused, StorageError::Full { .. }), "{refused}");
     store.meta_put("start", b"2").unwrap();
     store.maintain(0);
@@ -95,7 +98,8 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(3));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
-    // Others may have this row of a cell that only this node writes: it must not go on from an older one.
+    // Others may have this row of a cell that only this node writes: it must not go on from an older one. The row of
+    // another actor was reported as not stored, and stays so.
     assert_eq!(store.read(KeyRef::new(0, b"c")).unwrap().newest_version().hlc, Hlc(2));
 }
 

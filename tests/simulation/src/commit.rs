@@ -1,8 +1,8 @@
 //! Commits: the rows of a worker's turn on their way to the disk, and who is told then.
 
-use gyre_cluster::coordinator::{Shell as _, Ticket};
+use gyre_cluster::coordinator::Ticket;
 use gyre_cluster::message::Reason;
-use gyre_storage::{Batch, Hlc, KeyRef, ReadBack, Record, StorageError};
+use gyre_storage::{Batch, Hlc, Record, StorageError};
 
 use crate::checkers::owed::Promise;
 use crate::node::Node;
@@ -26,8 +26,6 @@ pub(crate) struct Pending {
 /// Who waits for a row.
 pub(crate) struct Waiting {
     pub(crate) ticket: Ticket,
-    /// The row's database and key, if what it then holds is wanted.
-    pub(crate) asks: Option<(u8, Vec<u8>)>,
     /// Of a string or a deletion the hash of its key, and its clock.
     pub(crate) string: Option<(u64, Hlc)>,
 }
@@ -46,13 +44,12 @@ impl Node {
             _ => Reason::Storage,
         });
         let is_stored = stored.is_ok();
-        let read_back = pending.batch.take_read_back();
         for hint in hints {
             if is_stored { env.owed.kept(hint) } else { env.owed.excuse(hint.key, hint.version) }
         }
         process.distortion.committed(rows);
         env.commits += 1;
-        self.tell_applied(env, worker, waiting, stored, read_back);
+        self.tell_applied(env, worker, waiting, stored);
     }
 
     fn tell_applied(
@@ -61,28 +58,15 @@ impl Node {
         worker: usize,
         waiting: Vec<Waiting>,
         stored: Result<(), Reason>,
-        read_back: Vec<ReadBack>,
     ) {
-        let mut read_back = read_back.into_iter();
         self.step(env, worker, |core, shell, now| {
-            for Waiting { ticket, asks, string } in waiting {
-                let is_behind = |(hash, clock)| stored.is_ok() && shell.store.is_behind_change(hash, clock);
-                if string.is_some_and(is_behind) {
+            for Waiting { ticket, string } in waiting {
+                if string
+                    .is_some_and(|(hash, clock)| stored.is_ok() && shell.store.is_behind_change(hash, clock))
+                {
                     core.applied_behind_change(shell, now, ticket);
-                    continue;
-                }
-                let Some((db, key)) = asks.filter(|_| stored.is_ok()) else {
+                } else {
                     core.applied(shell, now, ticket, stored);
-                    continue;
-                };
-                let key = KeyRef::new(db, &key);
-                let record = match read_back.next() {
-                    Some(ReadBack::Record(record)) => Some(shell.distortion.read(key, record)),
-                    Some(ReadBack::Unknown { .. }) | None => shell.read(ticket, key),
-                };
-                // Otherwise it comes from the disk.
-                if record.is_some() {
-                    core.local_record(shell, now, ticket, record);
                 }
             }
         });
@@ -92,6 +76,6 @@ impl Node {
     pub(crate) fn acknowledge_early(&mut self, env: &mut Env, worker: usize) {
         let Some(process) = &mut self.process else { return };
         let waiting = std::mem::take(&mut process.workers[worker].pending.waiting);
-        self.tell_applied(env, worker, waiting, Ok(()), Vec::new());
+        self.tell_applied(env, worker, waiting, Ok(()));
     }
 }

@@ -308,6 +308,12 @@ impl World {
             if process.locks.held() > 0 {
                 return Err(format!("node {} holds {} locks", node.index, process.locks.held()));
             }
+            if !process.transactions.is_empty() {
+                return Err(format!(
+                    "node {} has unfinished transactions: {:?}",
+                    node.index, process.transactions
+                ));
+            }
             let left: usize = process.workers.iter().map(|worker| worker.core.in_flight()).sum();
             if left > 0 {
                 return Err(format!("node {} has {left} operations left over", node.index));

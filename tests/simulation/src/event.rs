@@ -48,7 +48,7 @@ pub(crate) enum Local {
     /// A timer of its coordinator is due.
     Tick { at: u64 },
     /// A record was read from the disk.
-    Record { ticket: Ticket, key: KeyBuf, waited: Micros },
+    Record { ticket: Ticket, key: KeyBuf },
     /// A page was scanned.
     Page { ticket: Ticket, range: ScanRange },
     /// A page was counted.

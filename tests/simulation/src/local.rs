@@ -1,12 +1,10 @@
 //! What a node and its workers do by themselves when the time has come.
 
 use gyre_cluster::control::Input;
-use gyre_cluster::coordinator::WITHHELD_FOR_MAX;
 use gyre_cluster::message::{Reason, ScanRange};
 
 use crate::event::{Local, NodeLocal};
 use crate::node::Node;
-use crate::queue::MS;
 use crate::surroundings::Env;
 
 impl Node {
@@ -23,13 +21,8 @@ impl Node {
                     self.step(env, worker, |core, shell, now| core.tick(shell, now));
                 }
             }
-            Local::Record { ticket, key, waited } => {
+            Local::Record { ticket, key } => {
                 self.step(env, worker, |core, shell, now| {
-                    if shell.locks.is_withheld(key.key().hash64())
-                        && u128::from(waited) < WITHHELD_FOR_MAX.as_micros()
-                    {
-                        return shell.later(MS, Local::Record { ticket, key, waited: waited + MS });
-                    }
                     if shell.is_too_large(key.key()) {
                         return core.too_large(shell, now, ticket);
                     }

@@ -78,17 +78,29 @@ pub enum Mutation {
     RepairUntold,
     /// Who leads a change of a collection does not wait until another replica accepts it.
     AcceptanceAssumed,
-    /// Owners of keys agree to a transaction whatever they hold.
-    UnitApartIgnored,
-    /// Who runs a transaction stores it before anybody has agreed.
-    ExecutorFirst,
-    /// Reads show the rows of a transaction that too few nodes have stored yet.
-    AnswersDoNotWait,
+    /// Participants prepare a transaction whatever they hold.
+    ValidationSkipped,
+    /// The coordinator of a transaction applies it before any participant has prepared.
+    CoordinatorFirst,
+    /// Replicas serve reads without waiting for intents.
+    ReadsDoNotWait,
+    /// Intents and votes do not survive a restart.
+    IntentLostInCrash,
+    /// A participant drops its intent once the coordinator is given up.
+    IntentDropped,
+    /// A coordinator waits for a majority that a rejection has made impossible.
+    RejectionIgnored,
+    /// The keys of a failed coordinator stay blocked for five seconds.
+    RecoveryDelayed,
+    /// Replicas store an increment without comparing what it was made from.
+    IncrementUnchecked,
+    /// Participants do not notice increments that a transaction has not read.
+    IncrementOverlooked,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 35] = [
+    pub const ALL: [Mutation; 41] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
         Mutation::ArrivalOrder,
@@ -121,9 +133,15 @@ impl Mutation {
         Mutation::BridgeIgnored,
         Mutation::RepairUntold,
         Mutation::AcceptanceAssumed,
-        Mutation::UnitApartIgnored,
-        Mutation::ExecutorFirst,
-        Mutation::AnswersDoNotWait,
+        Mutation::ValidationSkipped,
+        Mutation::CoordinatorFirst,
+        Mutation::ReadsDoNotWait,
+        Mutation::IntentLostInCrash,
+        Mutation::IntentDropped,
+        Mutation::RejectionIgnored,
+        Mutation::RecoveryDelayed,
+        Mutation::IncrementUnchecked,
+        Mutation::IncrementOverlooked,
     ];
 
     /// Its name on the command line.
@@ -161,9 +179,15 @@ impl Mutation {
             Mutation::BridgeIgnored => "bridge-ignored",
             Mutation::RepairUntold => "repair-untold",
             Mutation::AcceptanceAssumed => "acceptance-assumed",
-            Mutation::UnitApartIgnored => "unit-apart-ignored",
-            Mutation::ExecutorFirst => "executor-first",
-            Mutation::AnswersDoNotWait => "answers-do-not-wait",
+            Mutation::ValidationSkipped => "validation-skipped",
+            Mutation::CoordinatorFirst => "coordinator-first",
+            Mutation::ReadsDoNotWait => "reads-do-not-wait",
+            Mutation::IntentLostInCrash => "intent-lost-in-crash",
+            Mutation::IntentDropped => "intent-dropped",
+            Mutation::RejectionIgnored => "rejection-ignored",
+            Mutation::RecoveryDelayed => "recovery-delayed",
+            Mutation::IncrementUnchecked => "increment-unchecked",
+            Mutation::IncrementOverlooked => "increment-overlooked",
         }
     }
 
@@ -277,7 +301,18 @@ impl Mutation {
     /// Whether it shows only in transactions.
     #[must_use]
     pub const fn is_of_transactions(self) -> bool {
-        matches!(self, Mutation::UnitApartIgnored | Mutation::ExecutorFirst | Mutation::AnswersDoNotWait)
+        matches!(
+            self,
+            Mutation::ValidationSkipped
+                | Mutation::CoordinatorFirst
+                | Mutation::ReadsDoNotWait
+                | Mutation::IntentLostInCrash
+                | Mutation::IntentDropped
+                | Mutation::RejectionIgnored
+                | Mutation::RecoveryDelayed
+                | Mutation::IncrementUnchecked
+                | Mutation::IncrementOverlooked
+        )
     }
 
     /// Whether it shows only to clients that keep copies.

@@ -3,7 +3,7 @@
 //! Each worker has one link to every other node, as in the server: it asks, the other answers on the same link. A link
 //! is a TCP connection. What is sent on it arrives in order and once, or the link breaks and everything under way is
 //! lost; a lost packet shows as a delay of everything behind it. Between links nothing is ordered. Beyond what TCP does,
-//! a message may be repeated out of order (never a read-modify-write or a transaction): rows and answers must stand that.
+//! a message may be repeated out of order (never a read-modify-write, a prepare or a ballot): rows and answers must stand that.
 //!
 //! A direction between two nodes may be blocked, or a single link frozen. What is sent meanwhile waits, as in a socket's
 //! buffer, and goes out when that ends, unless the link's owner has given the link up before.
@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::message::{Message, RequestId};
 use gyre_cluster::pulse::Pulse;
+use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::Hlc;
 
 use crate::event::Event;
@@ -184,8 +185,11 @@ impl Network {
             return false;
         }
         self.sent.count(message);
-        let may_repeat =
-            !matches!(message, Message::Modify { .. } | Message::KeepHint { .. } | Message::Unit { .. });
+        let may_repeat = match message {
+            Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
+            Message::Modify { .. } | Message::KeepHint { .. } | Message::Prepare { .. } => false,
+            _ => true,
+        };
         let packet = packet(link, connection, false, message, clock);
         self.post(queue, random, packet, may_repeat);
         true
@@ -223,7 +227,7 @@ impl Network {
     ) -> bool {
         let link = LinkIndex::of(from, to, self.nodes);
         let connection = self.links[link.0 as usize].connection;
-        let answer = Message::Applied { request, digest: None };
+        let answer = Message::Applied { request };
         if connection != 0 {
             self.post(queue, random, packet(link, connection, true, &answer, clock), false);
         }

@@ -9,13 +9,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::Input;
-use gyre_cluster::coordinator::{Claim, Coordinator, CoordinatorConfig, IDLE_TICK, Lock, LockedKey, OpId};
+use gyre_cluster::coordinator::{
+    Claim, Coordinator, CoordinatorConfig, IDLE_TICK, Lock, LockedKey, OpId, TransactionTable,
+};
+use gyre_cluster::level::Consistency;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::time::{MonoMicros, Now};
 use gyre_cluster::topology::{Rings, Topology};
 use gyre_cluster::tracking::Copies;
-use gyre_cluster::transaction;
+use gyre_cluster::transaction::Intent;
+use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::key::murmur3_128;
 use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions};
 
@@ -72,6 +76,7 @@ pub(crate) struct Process {
     pub(crate) hlc: Arc<HybridClock>,
     pub(crate) time_check: TimeCheck,
     pub(crate) locks: Locks,
+    pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) copies: Copies,
     /// Under a mutation: the hashes of keys that were repaired here.
     pub(crate) repaired: BTreeSet<u64>,
@@ -120,14 +125,6 @@ impl Locks {
             self.0.remove(&key_hash);
         }
         next
-    }
-
-    pub(crate) fn withhold(&mut self, key_hash: u64) {
-        self.0.entry(key_hash).and_modify(|key| key.is_withheld = true);
-    }
-
-    pub(crate) fn is_withheld(&self, key_hash: u64) -> bool {
-        self.0.get(&key_hash).is_some_and(|key| key.is_withheld)
     }
 
     pub(crate) fn held(&self) -> usize {
@@ -186,12 +183,20 @@ impl Node {
         let Some(topology) = lapse::open(&store, id, incarnation, env) else { return false };
         topology.horizons.values().for_each(|horizon| hlc.raise_to(horizon.hlc));
         let rings = env.rings(&topology.plan);
-        let config = CoordinatorConfig { large_bytes: LARGE_BYTES, ..CoordinatorConfig::new(id, actor) };
+        let log = store.transaction_log().expect("a disk in memory can be read");
+        let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
+        let transactions = Arc::new(TransactionTable::load(log).expect("what was logged can be loaded"));
+        let config = CoordinatorConfig {
+            large_bytes: LARGE_BYTES,
+            transactions: Arc::clone(&transactions),
+            ..CoordinatorConfig::new(id, actor)
+        };
         let worker = |_| {
             let config = config.clone();
             let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.requests));
             core.begin_at(topology.plan.routed_since);
-            Worker { core, pending: Pending::default(), alarm_at: None }
+            let pending = Pending { batch: store.batch().of_actor(actor), ..Pending::default() };
+            Worker { core, pending, alarm_at: None }
         };
         let workers = (0..WORKERS).map(worker).collect();
         let pusher = Arc::clone(&config.pusher);
@@ -202,6 +207,7 @@ impl Node {
             hlc,
             time_check: TimeCheck::default(),
             locks: Locks::default(),
+            transactions,
             copies: Copies::default(),
             repaired: BTreeSet::new(),
             distortion: Distortion::new(env.mutation),
@@ -216,6 +222,7 @@ impl Node {
             // It was stopped when it had learned that its data has lapsed, and had not done what follows.
             env.queue.after(0, Event::Fault(FaultEvent::Rejoin(self.index)));
         }
+        self.step(env, 0, |core, _, now| core.recover_transactions(now));
         self.tell_topology(env);
         self.dial_all(env);
         self.schedule_sync(env);
@@ -369,24 +376,45 @@ impl Node {
         let link = Network::link_id(packet);
         let altered;
         let message = match message {
-            Message::Unit { request, asked_at, bytes }
-                if env.mutation == Some(Mutation::UnitApartIgnored) =>
+            Message::Prepare { request, bytes }
+                if matches!(
+                    env.mutation,
+                    Some(Mutation::ValidationSkipped | Mutation::IncrementOverlooked)
+                ) =>
             {
-                altered = self.as_seen(bytes);
-                Message::Unit { request, asked_at, bytes: &altered }
+                altered = self.as_seen(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
+                Message::Prepare { request, bytes: &altered }
+            }
+            Message::Paxos { request, transaction, step: PaxosRequest::Promise(_), .. }
+                if env.mutation == Some(Mutation::IntentDropped) =>
+            {
+                let cancel = Message::Cancel { request, transaction };
+                self.step(env, worker, |core, shell, now| {
+                    core.receive(shell, now, node_id(from), link, cancel)
+                });
+                message
+            }
+            Message::Digest { request, key, .. } if env.mutation == Some(Mutation::ReadsDoNotWait) => {
+                Message::Digest { request, level: Consistency::One.into(), key }
+            }
+            Message::Read { request, key, .. } if env.mutation == Some(Mutation::ReadsDoNotWait) => {
+                Message::Read { request, level: Consistency::One.into(), key }
             }
             other => other,
         };
         self.step(env, worker, |core, shell, now| core.receive(shell, now, node_id(from), link, message));
     }
 
-    /// Under a mutation: a transaction as if it had seen what this node holds.
-    fn as_seen(&self, bytes: &[u8]) -> Vec<u8> {
-        let mut parts = transaction::decode(bytes).expect("what is sent can be read");
-        for part in &mut parts {
-            part.seen = self.holds(part.key()).digest();
+    /// Under a mutation: a transaction as if it had read what this node holds, of all keys or of those with counter cells.
+    fn as_seen(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
+        let mut intent = Intent::decode(bytes).expect("what is sent can be read");
+        for part in &mut intent.parts {
+            let held = self.holds(part.key());
+            if !is_for_counters || held.has_counters() {
+                part.seen = held.digest();
+            }
         }
-        transaction::encode(&parts)
+        intent.encode()
     }
 
     /// Whether its store accepts nothing any more.

@@ -139,16 +139,6 @@ const CHANGING_FAULTS: [FaultKind; 12] = [
     FaultKind::ClockDrifts,
     FaultKind::SlowDisks,
 ];
-/// What goes wrong one at a time beside transactions.
-const SINGLE_FAULTS: [FaultKind; 7] = [
-    FaultKind::BrokenPairs,
-    FaultKind::BrokenLinks,
-    FaultKind::FrozenLinks,
-    FaultKind::SlowNodes,
-    FaultKind::Kills,
-    FaultKind::Pauses,
-    FaultKind::SlowDisks,
-];
 /// Keys of a plan in which deletions become old: so many that most stay deleted for that long.
 const PURGING_KEYS: usize = 960;
 /// The database that is flushed now and then, where one is.
@@ -320,48 +310,66 @@ impl Plan {
         Plan { is_tracking: true, keys, flush_gap: None, sloppy_per_mille: plan.sloppy_per_mille / 2, ..plan }
     }
 
-    /// The plan of a run with transactions. In most one thing goes wrong at a time, on a good network. In others many things do, and both sides of
-    /// a broken network may go on.
+    /// The plan of a run with transactions. In half of them many things fail at once, under STRICT, and every guarantee must hold.
     pub(crate) fn transacting(seed: u64, options: Options) -> Plan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
-        let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 5, 6, 6, 6]));
+        let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
         let plan = Plan::new(seed, Options { nodes: Some(nodes), ..options });
-        let (strict, sloppy) = (Quorums::Strict, Quorums::Sloppy);
-        let (faults, quorums, is_isolated) = match random.below(100) {
-            0..10 => (Vec::new(), sloppy, true),
-            10..25 => (vec![FaultKind::Kills], sloppy, true),
-            // With stand-ins a node whose links are slow is a side of its own.
-            25..70 => {
-                (self::faults(&mut random, &SINGLE_FAULTS), if nodes > 3 { strict } else { sloppy }, true)
-            }
-            _ => (self::faults(&mut random, &CHANGING_FAULTS), random.pick(&[strict, sloppy]), false),
+        let replication = random.pick(&[3, 3, 3, 5]);
+        let terms = |quorums, is_timely| {
+            let is_isolated = is_timely || quorums == Quorums::Strict || nodes <= replication;
+            Some(Terms { quorums, is_isolated, is_timely })
         };
-        // So often, and among so many commits, that some are met halfway.
-        let is_crashing = faults == [FaultKind::Kills];
-        let (fault_gap, fault_length) = match is_isolated {
-            _ if is_crashing => (2 * SECOND..4 * SECOND, 300 * MS..SECOND),
-            true => (7 * SECOND..12 * SECOND, 50 * MS..5 * SECOND),
-            false => (plan.fault_gap, 100 * MS..10 * SECOND),
-        };
-        Plan {
+        let plan = Plan {
             owners: nodes,
-            replication: random.pick(&[3, 3, 3, 5]),
+            replication,
             keys: Vec::new(),
             clients: random.within(3..9) as usize,
-            think: if is_crashing { 20 * MS } else { random.skewed(20 * MS..600 * MS) },
-            duration: options
-                .hours
-                .map_or_else(|| random.within(20 * SECOND..60 * SECOND), |_| plan.duration),
+            think: random.skewed(20 * MS..400 * MS),
+            duration: options.hours.map_or_else(|| random.within(8 * SECOND..24 * SECOND), |_| plan.duration),
             flush_gap: None,
             ends_by_comparing: true,
-            row_cache_bytes: 16 << 20,
-            transactions: Some(Terms { quorums, is_isolated }),
-            weather: if is_isolated { fair_weather() } else { plan.weather },
-            slow_commits_per_mille: if is_isolated { 2 } else { plan.slow_commits_per_mille },
-            fault_gap,
-            fault_length,
-            faults,
+            fault_gap: 200 * MS..4 * SECOND,
+            fault_length: 100 * MS..10 * SECOND,
             ..plan
+        };
+        match random.below(100) {
+            // One node at a time is killed or frozen, on a good network. A node has settled before the next one fails.
+            0..30 => Plan {
+                transactions: terms(random.pick(&[Quorums::Strict, Quorums::Sloppy]), true),
+                faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
+                fault_gap: 7 * SECOND..8 * SECOND,
+                fault_length: 50 * MS..3 * SECOND,
+                weather: Weather { loss_per_mille: 0, ..fair_weather() },
+                slow_commits_per_mille: 0,
+                ..plan
+            },
+            30..40 if nodes > 3 => Plan {
+                transactions: terms(Quorums::Strict, false),
+                owners: random.within(3..nodes as u64 + 1) as usize,
+                is_changing: true,
+                replication: 3,
+                compare_interval: Some(10 * SECOND),
+                duration: 3 * plan.duration,
+                think: 3 * plan.think,
+                faults: faults(&mut random, &CHANGING_FAULTS),
+                ..plan
+            },
+            share => {
+                // Unless every write is synced, a power failure may lose what was acknowledged.
+                let is_allowed = |kind: &FaultKind| match kind {
+                    FaultKind::PowerLosses | FaultKind::SyncFailures => plan.fsync == FsyncPolicy::Always,
+                    FaultKind::ClockStorms | FaultKind::DiskLosses => false,
+                    _ => true,
+                };
+                let kinds: Vec<FaultKind> = FaultKind::ALL.into_iter().filter(is_allowed).collect();
+                Plan {
+                    transactions: terms(if share < 80 { Quorums::Strict } else { Quorums::Sloppy }, false),
+                    faults: faults(&mut random, &kinds),
+                    weather: if random.chance(500) { fair_weather() } else { plan.weather },
+                    ..plan
+                }
+            }
         }
     }
 

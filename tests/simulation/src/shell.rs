@@ -3,14 +3,15 @@
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::coordinator::{Claim, LinkId, Lock, OpId, Shell, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
-use gyre_cluster::message::{HintTargets, Message, RequestId, ScanRange};
+use gyre_cluster::message::{HintTargets, Message, Reason, RequestId, ScanRange};
 use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
-use gyre_cluster::transaction;
-use gyre_storage::{Cell, Extent, Hlc, KeyRef, Record, Row, SlotSet, Store, UnixMillis, Version};
+use gyre_cluster::transaction::Intent;
+use gyre_cluster::transaction::paxos::PaxosRequest;
+use gyre_storage::{Cell, Extent, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, UnixMillis, Version};
 
 use crate::checkers::owed::Promise;
 use crate::commit::{Pending, Waiting};
@@ -132,21 +133,37 @@ impl Shell for SimShell<'_> {
                 &distorted
             }
             (&Message::Change { request, holds: false, row, .. }, Some(Mutation::ApartIgnored)) => {
-                distorted = Message::Apply { request, row, want_digest: false, hints: HintTargets::NONE };
+                distorted = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted
             }
             (Message::Change { row, .. }, Some(Mutation::LeaderFirst)) => {
                 self.apply(Ticket::Nobody, row);
                 message
             }
-            (Message::Unit { bytes, .. }, Some(Mutation::ExecutorFirst)) => {
-                for part in transaction::decode(bytes).expect("what is sent can be read") {
+            (Message::Prepare { bytes, .. }, Some(Mutation::CoordinatorFirst)) => {
+                for part in Intent::decode(bytes).expect("what is sent can be read").parts {
                     part.rows.rows(part.key()).for_each(|row| self.apply(Ticket::Nobody, &row));
                 }
                 message
             }
+            (&Message::Change { request, holds: false, row, .. }, Some(Mutation::IncrementUnchecked))
+                if matches!(row.cell, Cell::Counter { .. }) =>
+            {
+                distorted = Message::Apply { request, row, hints: HintTargets::NONE };
+                &distorted
+            }
+            (
+                Message::Paxos { transaction, step: PaxosRequest::Promise(_), .. },
+                Some(Mutation::RecoveryDelayed),
+            ) if self.hlc.now().millis() < transaction.0.hlc.millis() + 5_000 => {
+                return false;
+            }
             _ => message,
         };
+        if matches!(message, Message::Prepare { .. }) {
+            // The server does it before anything of the turn is sent: transaction ids are versions.
+            let _ = self.store.persist_clock(self.hlc.now());
+        }
         let Env { queue, random, network, names, mutation, .. } = &mut *self.env;
         let (to, clock) = (names[&to], self.hlc.now());
         if let (Message::Repair { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
@@ -173,6 +190,11 @@ impl Shell for SimShell<'_> {
     }
 
     fn respond(&mut self, link: LinkId, message: &Message<'_>) {
+        if self.env.mutation == Some(Mutation::RejectionIgnored)
+            && matches!(message, Message::Failed { reason: Reason::Busy, .. })
+        {
+            return;
+        }
         let Env { queue, random, network, .. } = &mut *self.env;
         network.respond(queue, random, self.at.node, link, message, self.hlc.now());
     }
@@ -202,20 +224,14 @@ impl Shell for SimShell<'_> {
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
         match ticket {
             Ticket::Op(_) | Ticket::Versions(_) => self.note_stamped(row),
-            Ticket::Peer { .. } | Ticket::Accepted { .. } | Ticket::Nobody => self.env.journal.received(row),
+            Ticket::Peer { .. } | Ticket::Accepted { .. } | Ticket::Transaction(_) | Ticket::Nobody => {
+                self.env.journal.received(row)
+            }
         }
         self.open_batch();
         self.pending.batch.push(row);
         let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        self.note_pending(Waiting { ticket, asks: None, string }, row);
-    }
-
-    fn apply_and_read(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.env.journal.received(row);
-        self.open_batch();
-        self.pending.batch.push_asking(row);
-        let asks = Some((row.key.db, row.key.key.to_vec()));
-        self.note_pending(Waiting { ticket, asks, string: None }, row);
+        self.note_pending(Waiting { ticket, string }, row);
     }
 
     fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
@@ -238,18 +254,28 @@ impl Shell for SimShell<'_> {
         }
     }
 
+    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+        // The server does it before the reply is sent.
+        let _ = self.store.persist_clock(self.hlc.now());
+        self.open_batch();
+        self.pending.batch.log(key, value);
+        self.pending.waiting.push(Waiting { ticket, string: None });
+    }
+
+    fn is_complete(&self, slot: Slot) -> bool {
+        self.store.is_complete(slot)
+    }
+
     fn accepts_rows(&self) -> bool {
         self.store.poisoned().is_none()
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
-        if let Ok(Some(record)) = self.store.try_read(key)
-            && !self.locks.is_withheld(key.hash64())
-        {
+        if let Ok(Some(record)) = self.store.try_read(key) {
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.later(delay, Local::Record { ticket, key: KeyBuf::of(key), waited: 0 });
+        self.later(delay, Local::Record { ticket, key: KeyBuf::of(key) });
         None
     }
 
@@ -273,12 +299,6 @@ impl Shell for SimShell<'_> {
         match self.env.mutation {
             Some(Mutation::KeysUnlocked) => Lock::Taken,
             _ => self.locks.lock(key_hash, self.at.worker, op, claim),
-        }
-    }
-
-    fn withhold(&mut self, key_hash: u64) {
-        if self.env.mutation != Some(Mutation::AnswersDoNotWait) {
-            self.locks.withhold(key_hash);
         }
     }
 

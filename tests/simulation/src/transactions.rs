@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use gyre_cluster::coordinator::{Tag, Wanted};
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::{Levels, RequestId};
+use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::transaction::{Around, Draft};
 use gyre_storage::{KeyRef, Record, Version};
@@ -35,12 +36,17 @@ const NOBODY: u64 = 0;
 /// So often a transaction runs before its client gives up.
 const TRIES_MAX: u64 = 12;
 
+/// While one node is killed or frozen, no command at another node takes longer, its retries included.
+const LATENCY_MAX: Micros = 1_500 * MS;
+
 /// How a run with transactions differs from others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Terms {
     pub(crate) quorums: Quorums,
     /// Whether all that is committed must have one order. Not in a broken network that serves both sides.
     pub(crate) is_isolated: bool,
+    /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than [`LATENCY_MAX`].
+    pub(crate) is_timely: bool,
 }
 
 /// What clients are about.
@@ -48,6 +54,8 @@ pub(crate) struct Terms {
 pub(crate) struct Transactions {
     last: u64,
     open: BTreeMap<u64, Attempt>,
+    /// What clients do next, without a pause.
+    follow_ups: BTreeMap<usize, Program>,
     pub(crate) books: Books,
 }
 
@@ -66,6 +74,7 @@ struct Attempt {
     tries: u64,
     /// Whether it reads at the read level: what is near was not enough.
     is_fresh: bool,
+    begun_at: Micros,
     committed_at: Option<Micros>,
     held: Option<RequestId>,
     seen: Seen,
@@ -90,13 +99,6 @@ fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
     program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
 }
 
-/// The transfers in the ledger that `program` has read as `record`.
-fn peek(program: Program, record: Record, now: Micros) -> Vec<u64> {
-    let mut draft = Draft::default();
-    draft.read(KeyRef::new(0, &program::name(program.keys()[0])), record);
-    look(program, &mut draft, now).ledger
-}
-
 impl World {
     /// A client begins the next thing.
     pub(crate) fn transact(&mut self, client: usize) {
@@ -106,7 +108,9 @@ impl World {
         }
         self.transactions.last += 1;
         let id = self.transactions.last;
-        let program = Program::pick(&mut self.env.random, self.transactions.books.jobs());
+        let program = self.transactions.follow_ups.remove(&client);
+        let program =
+            program.unwrap_or_else(|| Program::pick(&mut self.env.random, self.transactions.books.jobs()));
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
         let attempt = Attempt {
             client,
@@ -118,6 +122,7 @@ impl World {
             is_unreadable: false,
             tries: 0,
             is_fresh: false,
+            begun_at: self.env.queue.now(),
             committed_at: None,
             held: None,
             seen: Seen::default(),
@@ -131,11 +136,12 @@ impl World {
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
         let id = id_of(tag);
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
+        attempt.begun_at = self.env.queue.now();
         self.transactions.books.begin(id, attempt.program, self.env.queue.now());
         if self.nodes[node].process.is_none() {
             return self.end_transaction(id, End::Refused);
         }
-        if attempt.program.keys().len() > 1 {
+        if attempt.program.is_transaction() {
             return self.read_all(id);
         }
         attempt.committed_at = Some(self.env.queue.now());
@@ -147,7 +153,7 @@ impl World {
             let mut commands = Vec::new();
             match program.single(&value, &mut commands) {
                 Some(modify) => core.modify(shell, now, tag, key, &modify, levels),
-                None if matches!(program, Program::Peek { .. }) => {
+                None if matches!(program, Program::Peek { .. } | Program::Glance) => {
                     core.read(shell, now, tag, key, Wanted::Record, levels.reading());
                 }
                 None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.writing())),
@@ -273,18 +279,22 @@ impl World {
                 End::Refused
             }
             Outcome::Record(record) => {
-                let shown = peek(attempt.program, record, self.env.queue.now());
-                let verdict = self.judge_shown(&shown);
-                self.violated(verdict);
+                self.read_plainly(id, record);
                 End::Done(None)
             }
             Outcome::Committed => End::Done(None),
-            Outcome::Modified(_) => End::Done(None),
+            Outcome::Modified(reply) => {
+                if let (Program::Increment, ModifyReply::Integer(number)) = (attempt.program, reply) {
+                    attempt.seen.number = Some(number);
+                }
+                End::Done(None)
+            }
             Outcome::Written(version) => End::Done(Some(version)),
             Outcome::Failed(
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
                 | Failure::ClockUnsettled
+                | Failure::InDoubt
                 | Failure::NobodyLeads
                 | Failure::Overloaded,
             ) => End::Refused,
@@ -294,23 +304,28 @@ impl World {
         self.end_transaction(id, end);
     }
 
-    fn has_fault(&self) -> bool {
-        self.strikes + self.env.silences + self.env.suspicions > 0
-    }
-
-    /// A plain read shows these transfers. It does not wait for ever for one whose node has failed.
-    fn judge_shown(&self, shown: &[u64]) -> Result<(), String> {
-        if self.has_fault() || !self.plan.transactions.is_some_and(|terms| terms.is_isolated) {
-            return Ok(());
-        }
-        let held = |account| {
-            let program = Program::Peek { account };
-            let name = program::name(program.keys()[0]);
-            let key = KeyRef::new(0, &name);
-            let owners = self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.names[id]]);
-            owners.map(|node| peek(program, node.holds(key), self.env.queue.now())).collect()
+    /// A plain read of attempt `id` has returned `record`.
+    fn read_plainly(&mut self, id: u64, record: Record) {
+        let now = self.env.queue.now();
+        let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
+        let mut draft = Draft::default();
+        draft.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
+        attempt.seen = look(attempt.program, &mut draft, now);
+        // A sloppy read ignores an intent that is in doubt for long.
+        let terms =
+            self.plan.transactions.filter(|terms| terms.quorums == Quorums::Strict || terms.is_timely);
+        let (Program::Peek { account }, Some(_)) = (attempt.program, terms) else {
+            attempt.seen.number = attempt.seen.number.filter(|_| terms.is_some());
+            return;
         };
-        self.transactions.books.judge_shown(shown, &Vec::from_iter((0..program::ACCOUNTS).map(held)))
+        let books = &mut self.transactions.books;
+        let verdict = books.judge_shown(account, &attempt.seen.ledger, (attempt.begun_at, now));
+        // The client looks for the newest transfer in its other ledger at once.
+        let other = attempt.seen.ledger.iter().max().and_then(|&newest| books.other_account(newest, account));
+        if let Some(account) = other.filter(|_| self.env.random.chance(500)) {
+            self.transactions.follow_ups.insert(attempt.client, Program::Peek { account });
+        }
+        self.violated(verdict);
     }
 
     fn end_transaction(&mut self, id: u64, end: End) {
@@ -322,7 +337,16 @@ impl World {
             End::InDoubt => 2,
         };
         self.report.transactions[place] += 1;
-        self.transactions.books.has_fault |= self.has_fault();
+        let (took, is_timely) =
+            (now - attempt.begun_at, self.plan.transactions.is_some_and(|terms| terms.is_timely));
+        let was_running =
+            self.resumed_at[attempt.node] < attempt.begun_at && !self.nodes[attempt.node].is_paused;
+        if is_timely && was_running && took > LATENCY_MAX {
+            self.violated(Err(format!(
+                "transaction {id} took {} ms with one node down: {attempt:?}",
+                took / MS
+            )));
+        }
         let is_isolated = self.plan.transactions.is_some_and(|terms| terms.is_isolated);
         let since = attempt.committed_at.unwrap_or(now);
         let Attempt { client, program, seen, .. } = attempt;
@@ -340,7 +364,8 @@ impl World {
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
             self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
         }
-        let delay = self.env.random.below(self.plan.think) + MS;
+        let is_following = self.transactions.follow_ups.contains_key(&client);
+        let delay = if is_following { 0 } else { self.env.random.below(self.plan.think) + MS };
         self.env.queue.after(delay, Event::Client { client });
     }
 
@@ -356,9 +381,11 @@ impl World {
 
     /// What a failed run was like.
     pub(crate) fn about_transactions(&self, what: &str) -> String {
-        let Plan { nodes, replication, faults, transactions, .. } = &self.plan;
+        let Plan { nodes, replication, faults, transactions, is_changing, fsync, .. } = &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
-        format!("at {now:.6} s: {what}\n{nodes} nodes, RF {replication}, {transactions:?}, faults {faults:?}")
+        format!(
+            "at {now:.6} s: {what}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, changing {is_changing}, faults {faults:?}"
+        )
     }
 
     /// What must hold when all is over.
@@ -392,6 +419,8 @@ impl World {
         if !is_isolated {
             return Ok(());
         }
+        let number = look(Program::Glance, &mut draft, now).number.unwrap_or_default();
+        self.transactions.books.judge_last_number(number, now)?;
         self.transactions.books.check_order()
     }
 }

@@ -6,7 +6,7 @@ use gyre_simulation::{Failure, Mutation, Options, run_seeds};
 const THREADS: usize = 2;
 
 /// The bug, and within how many seeds it must be caught. `docs/simulation.md` says how many it took.
-const BOUNDS: [(Mutation, u64); 35] = [
+const BOUNDS: [(Mutation, u64); 41] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
     (Mutation::ArrivalOrder, 10),
@@ -39,9 +39,15 @@ const BOUNDS: [(Mutation, u64); 35] = [
     (Mutation::BridgeIgnored, 100),
     (Mutation::RepairUntold, 20),
     (Mutation::AcceptanceAssumed, 60),
-    (Mutation::UnitApartIgnored, 20),
-    (Mutation::ExecutorFirst, 5),
-    (Mutation::AnswersDoNotWait, 30),
+    (Mutation::ValidationSkipped, 20),
+    (Mutation::CoordinatorFirst, 5),
+    (Mutation::ReadsDoNotWait, 30),
+    (Mutation::IntentLostInCrash, 100),
+    (Mutation::IntentDropped, 100),
+    (Mutation::RejectionIgnored, 30),
+    (Mutation::RecoveryDelayed, 30),
+    (Mutation::IncrementUnchecked, 30),
+    (Mutation::IncrementOverlooked, 30),
 ];
 
 /// What takes long is caught every night: a rare bug, and those of purging, but for one.
@@ -83,7 +89,7 @@ fn catch(is_chosen: impl Fn(Mutation) -> bool) {
         let is_tracking = mutation.is_of_copies();
         let is_transacting = mutation.is_of_transactions();
         // Keys with the same replicas are stored together.
-        let nodes = (mutation == Mutation::AnswersDoNotWait).then_some(8);
+        let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
         let mutation_only = Options { mutation: Some(mutation), nodes, ..Options::default() };
         let options = Options { is_purging, is_changing, is_tracking, is_transacting, ..mutation_only };
         let Err(Failure { seed, what }) = run_seeds(0..bound, options, THREADS, |_, _| ()) else {

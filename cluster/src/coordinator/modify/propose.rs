@@ -18,7 +18,7 @@ use gyre_storage::{Hlc, Record, Version};
 
 use super::{Context, Replicas, WriteRound};
 use crate::coordinator::operation::{Content, Response};
-use crate::level::{Consistency, Quorum, Verdict};
+use crate::level::{Consistency, Quorum, Quorums, Verdict};
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::modify::{ModifyReply, NewBody, NewRow};
 use crate::node::NodeId;
@@ -31,6 +31,8 @@ pub(super) struct Acceptors {
     places: u8,
     /// No single one of them makes a majority with the leader.
     hold: bool,
+    /// The leader is one of the majority.
+    has_leader: bool,
 }
 
 impl Acceptors {
@@ -40,17 +42,28 @@ impl Acceptors {
             return None;
         }
         let (here, majority) = (replicas.own_place_of(own)?, replicas.quorum(Consistency::Quorum));
-        let is_owner = |&index: &usize| replicas.is_reachable(index) && !replicas.is_stand_in(index);
-        let owners = (0..replicas.len()).filter(is_owner).map(bit).filter(|place| *place != bit(here));
-        let decide = owners.clone().filter(|place| majority.is_met_with(bit(here) | place));
-        let (decide, all) =
-            (decide.fold(0, |mask, place| mask | place), owners.fold(0, |mask, place| mask | place));
+        let all = replicas.live_owners() & !bit(here);
+        let owners = (0..replicas.len()).map(bit).filter(|place| all & place != 0);
+        let decide = owners
+            .filter(|place| majority.is_met_with(bit(here) | place))
+            .fold(0, |mask, place| mask | place);
         match () {
-            () if majority.is_met_with(bit(here)) => Some(Acceptors { places: 0, hold: false }),
-            () if decide != 0 => Some(Acceptors { places: decide, hold: false }),
-            () if majority.is_met_with(bit(here) | all) => Some(Acceptors { places: all, hold: true }),
+            () if majority.is_met_with(bit(here)) => {
+                Some(Acceptors { places: 0, hold: false, has_leader: true })
+            }
+            () if decide != 0 => Some(Acceptors { places: decide, hold: false, has_leader: true }),
+            () if majority.is_met_with(bit(here) | all) => {
+                Some(Acceptors { places: all, hold: true, has_leader: true })
+            }
             () => None,
         }
+    }
+
+    /// Those of `replicas` other than `own`, a leader that has no vote. `None` if they are no majority.
+    pub(super) fn without(replicas: &Replicas, own: NodeId) -> Option<Acceptors> {
+        let places = replicas.live_owners() & !replicas.index_of(own).map_or(0, bit);
+        let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(places);
+        is_majority.then_some(Acceptors { places, hold: true, has_leader: false })
     }
 
     /// Whether the leader decides alone.
@@ -68,6 +81,10 @@ pub(super) struct Proposal {
     /// The places that were asked, and those of them that hold something else.
     asked: u8,
     apart: u8,
+    /// Those of them at which a transaction on the key is in doubt.
+    blocked: u8,
+    /// The place of the leader, as a mask, if it has a vote.
+    leader: u8,
     /// The places of those that hold it, and what they call it.
     held: Vec<(usize, RequestId)>,
     /// The majority: who has stored it after having accepted it.
@@ -87,6 +104,8 @@ pub(super) enum Progress {
     Done,
     /// Nobody has stored it, nor will.
     Refused,
+    /// The same, and no retry can succeed until a transaction on the key is decided.
+    Blocked,
     /// Somebody may have it, or too few.
     InDoubt,
 }
@@ -96,7 +115,7 @@ impl Proposal {
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,
-        (acceptors, asked_at): (Acceptors, Hlc),
+        (acceptors, asked_at, quorums): (Acceptors, Hlc, Quorums),
         record: &Record,
         row: NewRow,
         reply: ModifyReply,
@@ -107,6 +126,12 @@ impl Proposal {
             reply,
             asked: 0,
             apart: 0,
+            blocked: 0,
+            leader: write
+                .replicas
+                .index_of(cx.env.config.node)
+                .filter(|_| acceptors.has_leader)
+                .map_or(0, bit),
             held: Vec::new(),
             accepted: write.replicas.quorum(Consistency::Quorum),
             holds: acceptors.hold,
@@ -119,7 +144,7 @@ impl Proposal {
         let (request, made_from, holds) = (write.request(cx), record.digest(), acceptors.hold);
         let row = proposal.row.row(cx.key, write.version);
         for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors.places & bit(*index) != 0) {
-            if cx.send(node, &Message::Change { request, asked_at, made_from, holds, row }) {
+            if cx.send(node, &Message::Change { request, asked_at, made_from, holds, quorums, row }) {
                 proposal.asked |= bit(index);
             }
         }
@@ -141,24 +166,26 @@ impl Proposal {
                     self.settle(cx, write);
                 }
             }
-            Content::Applied { .. } | Content::Overtaken { .. } if has_accepted => self.accepted.ack(index),
+            Content::Applied | Content::Overtaken { .. } if has_accepted => self.accepted.ack(index),
             Content::Apart => {
                 self.apart |= bit(index);
                 self.accepted.fail(index);
                 if self.is_decided {
-                    write.send_to(cx, &self.row.row(cx.key, self.version), bit(index), 0);
+                    write.send_to(cx, &self.row.row(cx.key, self.version), bit(index));
                 }
             }
             Content::Refused(_) | Content::Lost if has_accepted && !self.accepted.has_acked(index) => {
                 self.accepted.fail(index);
                 let is_unsaid = matches!(response.content, Content::Refused(Reason::Storage) | Content::Lost);
                 self.is_in_doubt |= is_unsaid && !self.holds;
+                if matches!(response.content, Content::Refused(Reason::InDoubt)) {
+                    self.blocked |= bit(index);
+                }
                 self.held.retain(|(place, _)| *place != index);
             }
             _ => {}
         }
-        let here = write.replicas.index_of(cx.env.config.node).map_or(0, bit);
-        if !self.is_decided && self.accepted.is_met_with(here | self.holders()) {
+        if !self.is_decided && self.accepted.is_met_with(self.leader | self.holders()) {
             self.decide(cx, write);
         }
     }
@@ -171,9 +198,13 @@ impl Proposal {
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
         write.required = write.replicas.index_of(cx.env.config.node);
-        write.required.into_iter().for_each(|here| self.accepted.ack(here));
+        write
+            .required
+            .into_iter()
+            .filter(|&here| self.leader == bit(here))
+            .for_each(|here| self.accepted.ack(here));
         self.settle(cx, write);
-        write.send_to(cx, &self.row.row(cx.key, self.version), !self.asked | self.apart, 0);
+        write.send_to(cx, &self.row.row(cx.key, self.version), !self.asked | self.apart);
     }
 
     /// Tells those that hold the row what has become of it. What is not decided when all is over is dropped.
@@ -200,6 +231,11 @@ impl Proposal {
         match () {
             () if unanswered != 0 => Progress::Open,
             () if self.is_in_doubt => Progress::InDoubt,
+            () if self.blocked != 0
+                && !self.accepted.is_met_with(self.leader | self.asked & !self.blocked) =>
+            {
+                Progress::Blocked
+            }
             () => Progress::Refused,
         }
     }

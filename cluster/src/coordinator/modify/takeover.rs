@@ -29,7 +29,7 @@ impl ModifyOp {
         if self.taken_over.is_some_and(|asked_at| record.newest_version().hlc > asked_at) {
             return Some(Action::time_out(self.write_quorum().needed(), 0));
         }
-        let is_led_elsewhere = self.modify.is_proposed() && self.is_taken_over(cx);
+        let is_led_elsewhere = self.is_taken_over(cx);
         is_led_elsewhere.then(|| Action::fail(Failure::NobodyLeads))
     }
 
@@ -38,9 +38,10 @@ impl ModifyOp {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
-    /// When it was forwarded here, if no other node was asked before.
+    /// When it was forwarded here, if no other node was asked before, and one may be later.
     pub(super) fn asked_first_at(&self) -> Option<Hlc> {
-        let forwarders = self.forwarders().filter(|_| self.taken_over.is_none());
+        let forwarders =
+            self.forwarders().filter(|_| self.taken_over.is_none() && self.modify.may_fail_over());
         forwarders.map(|forwarder| forwarder.asked_at).min()
     }
 

@@ -10,7 +10,7 @@ use gyre_storage::Elements;
 
 use super::{ReadRound, ReplicaAnswer};
 use crate::coordinator::context::Context;
-use crate::coordinator::timers::COMPARED_EVERY;
+use crate::coordinator::timers::POLL_EVERY;
 use crate::time::MonoMicros;
 
 /// They are compared for so long at most, and so often without a pause.
@@ -40,7 +40,7 @@ impl ReadRound {
         if std::mem::take(&mut self.comparing.is_due) {
             let (now, held) = (cx.now.mono, self.held());
             match self.comparing.held {
-                Some((since, _)) if now < since + COMPARED_EVERY => return true,
+                Some((since, _)) if now < since + POLL_EVERY => return true,
                 Some((_, before)) if before == held || now >= self.started + COMPARED_FOR => return false,
                 _ => self.comparing.held = Some((now, held)),
             }
@@ -55,7 +55,7 @@ impl ReadRound {
         for index in replicas.by_use(0..replicas.len()).filter(|&index| !replicas.is_stand_in(index)) {
             self.ask(cx, index);
         }
-        cx.env.timers.compared.push_back((cx.now.mono, cx.op));
+        cx.poll_soon();
         true
     }
 

@@ -1,9 +1,9 @@
-//! INCR in one round: when the digests agree, and what follows when they do not.
+//! INCR: counter cells that are committed by compare-and-set.
 
 use super::{Bench, ONE, QUORUM, WALL, counter, timeout, unavailable, value, version};
 use crate::coordinator::Tag;
 use crate::level::Consistency;
-use crate::message::Message;
+use crate::message::{Message, RequestId};
 use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::outcome::{Failure, Outcome};
 
@@ -24,67 +24,41 @@ fn integer(number: i64) -> Outcome {
     Outcome::Modified(ModifyReply::Integer(number))
 }
 
-/// Whether a register row waits to be stored here.
-fn writes_register(bench: &Bench) -> bool {
-    bench.shell.applies.iter().any(|(_, rows)| rows.register().is_some())
-}
+impl Bench {
+    /// The row that node 2 is asked to accept.
+    fn proposed(&self) -> Record {
+        match &self.requests(2)[0].1 {
+            Message::Change { row, .. } => Record::of_row(row),
+            other => panic!("{other:?}"),
+        }
+    }
 
-#[test]
-fn replicas_that_agree_take_a_single_round() {
-    let mut bench = Bench::new();
-    bench.shell.record = Some(value(5, b"40"));
-    let tag = add(&mut bench, 2);
-    assert!(matches!(bench.requests(2)[0].1, Message::Apply { want_digest: true, .. }));
-    bench.commit(true);
-    assert!(bench.is_open(tag));
-    bench.serve(2, &value(5, b"40"));
-    assert_eq!(bench.outcome(tag), integer(42));
-    assert_eq!(bench.shell.sent.len(), 2, "one message to each replica");
-    assert_eq!(bench.core.statistics().counter_rounds_single, 1);
-    assert!(bench.shell.locks.is_empty());
-}
-
-#[test]
-fn only_as_many_digests_are_asked_for_as_the_level_needs() {
-    for (level, expected) in [(ONE, 0), (QUORUM, 1), (Consistency::All, 2)] {
-        let mut bench = Bench::new();
-        add_at(&mut bench, 1, level);
-        let requests: Vec<_> = [2, 3].into_iter().flat_map(|node| bench.requests(node)).collect();
-        let is_asked = |(_, message): &&(usize, Message<'_>)| {
-            matches!(message, Message::Apply { want_digest: true, .. })
-        };
-        assert_eq!((requests.iter().filter(is_asked).count(), requests.len()), (expected, 2), "{level:?}");
+    /// Nodes 2 and 3 hold `elsewhere`, and serve until `tag` has ended.
+    fn serve_all(&mut self, tag: Tag, elsewhere: &Record) -> Outcome {
+        for _ in 0..10 {
+            for node in [2, 3] {
+                if !self.requests(node).is_empty() {
+                    self.serve(node, elsewhere);
+                }
+            }
+            self.commit(true);
+            self.hand_locks_on();
+        }
+        self.outcome(tag)
     }
 }
 
 #[test]
-fn a_replica_that_was_not_asked_for_its_digest_does_not_decide() {
+fn an_increment_is_stored_here_only_once_another_replica_has_accepted_it() {
     let mut bench = Bench::new();
     bench.shell.record = Some(value(5, b"40"));
     let tag = add(&mut bench, 2);
-    bench.commit(true);
-    bench.serve(3, &value(5, b"40"));
-    assert!(
-        bench.is_open(tag),
-        "two have the row, but whether they agree only the digest of node 2 can tell"
-    );
+    assert!(bench.shell.applies.is_empty());
     bench.serve(2, &value(5, b"40"));
-    assert_eq!(bench.outcome(tag), integer(42));
-}
-
-#[test]
-fn a_slow_digest_is_replaced_by_the_record_of_another_replica() {
-    let mut bench = Bench::new();
-    bench.shell.record = Some(value(5, b"40"));
-    let tag = add(&mut bench, 2);
-    let row = bench.shell.applies[0].1.clone();
-    bench.commit(true);
-    bench.serve(3, &value(5, b"40"));
-    bench.wait(1_000);
     assert!(bench.is_open(tag));
-    bench.serve(3, &value(5, b"40").merge(&row));
+    bench.commit(true);
     assert_eq!(bench.outcome(tag), integer(42));
-    assert_eq!(bench.core.statistics().speculative_retries, 1);
+    assert_eq!(bench.shell.sent.len(), 2, "one message to each replica");
     assert!(bench.shell.locks.is_empty());
 }
 
@@ -94,61 +68,46 @@ fn increments_in_a_row_add_up_in_one_cell() {
     let mut remote = Record::ABSENT;
     for round in 1..=5 {
         let tag = add(&mut bench, 10);
-        let row = bench.shell.applies[0].1.clone();
-        bench.commit(true);
-        bench.serve(2, &remote);
-        bench.serve(3, &remote);
+        let row = bench.proposed();
+        assert_eq!(bench.serve_all(tag, &remote), integer(10 * round));
         remote = remote.merge(&row);
-        assert_eq!(bench.outcome(tag), integer(10 * round));
     }
     assert_eq!(remote.counters().count(), 1);
-    assert_eq!(bench.core.statistics().counter_rounds_single, 5);
 }
 
-/// Adds 2 to the 40 that this node holds, while node 2 holds `elsewhere`.
-fn add_beside(elsewhere: &Record) -> (Bench, Tag) {
+#[test]
+fn an_increment_counts_from_what_the_other_replicas_hold() {
+    for (elsewhere, expected) in [
+        (value(5, b"40").merge(&counter(99, 7, version(5), 100)), integer(142)),
+        (value(6, b"1000"), integer(1002)),
+        (value(6, b"text"), Outcome::Refused(ModifyError::NotAnInteger)),
+    ] {
+        let mut bench = Bench::new();
+        bench.shell.record = Some(value(5, b"40"));
+        let tag = add(&mut bench, 2);
+        assert_eq!(bench.serve_all(tag, &elsewhere), expected);
+        assert!(bench.shell.locks.is_empty());
+    }
+}
+
+#[test]
+fn an_increment_that_is_retried_is_not_overtaken_by_a_later_one() {
     let mut bench = Bench::new();
-    bench.shell.record = Some(value(5, b"40"));
-    let tag = add(&mut bench, 2);
-    let row = bench.shell.applies[0].1.clone();
-    bench.commit(true);
-    bench.serve(2, elsewhere);
-    bench.serve(2, &elsewhere.merge(&row));
-    (bench, tag)
+    let (first, second) = (add(&mut bench, 1), add(&mut bench, 10));
+    assert_eq!(bench.serve_all(first, &value(6, b"100")), integer(101));
+    assert!(bench.is_open(second));
 }
 
 #[test]
-fn another_actors_increments_are_found_and_counted() {
-    let (mut bench, tag) = add_beside(&value(5, b"40").merge(&counter(99, 7, version(5), 100)));
-    // This node lacks the other cell, so it is stored here before the reply.
-    assert!(bench.is_open(tag));
-    bench.commit(true);
-    assert_eq!(bench.outcome(tag), integer(142));
-    assert_eq!(bench.core.statistics().counter_rounds_resolved, 1);
-}
-
-#[test]
-fn an_increment_on_a_key_that_was_set_elsewhere_is_made_on_the_new_value() {
-    let elsewhere = value(6, b"1000");
-    let (mut bench, tag) = add_beside(&elsewhere);
-    bench.commit(true);
-    assert!(bench.is_open(tag), "the increment on the old value is void");
-    let row = bench.shell.applies[0].1.clone();
-    let cell = row.counters().next().unwrap();
-    assert_eq!((cell.actor, cell.base, cell.sum), (ACTOR, version(6), 2));
-    bench.commit(true);
-    bench.serve(2, &elsewhere);
-    assert_eq!(bench.outcome(tag), integer(1002));
-    let here = bench.shell.record.clone().unwrap();
-    assert_eq!(here.view(WALL), Some(View::Integer(1002)));
-}
-
-#[test]
-fn a_key_that_became_text_elsewhere_refuses() {
-    let (mut bench, tag) = add_beside(&value(6, b"text"));
-    bench.commit(true);
-    assert_eq!(bench.outcome(tag), Outcome::Refused(ModifyError::NotAnInteger));
-    assert!(bench.shell.locks.is_empty());
+fn an_increment_in_doubt_is_not_replaced_by_the_next() {
+    let mut bench = Bench::new();
+    let tag = add(&mut bench, 5);
+    let in_doubt = bench.proposed();
+    bench.wait(2_000);
+    assert_eq!(bench.outcome(tag), timeout(2, 0));
+    bench.shell.sent.clear();
+    add(&mut bench, 1);
+    assert_eq!(bench.proposed().merge(&in_doubt).view(WALL), Some(View::Integer(6)));
 }
 
 #[test]
@@ -162,14 +121,7 @@ fn a_refusal_comes_from_a_quorum_read_not_from_what_is_here() {
         bench.shell.record = Some(here);
         let tag = add(&mut bench, 1);
         assert!(bench.shell.applies.is_empty() && bench.is_open(tag));
-        let asked = bench.shell.sent[0].to.0;
-        for _ in 0..3 {
-            if !bench.requests(asked).is_empty() {
-                bench.serve(asked, &elsewhere);
-            }
-            bench.commit(true);
-        }
-        assert_eq!(bench.outcome(tag), expected);
+        assert_eq!(bench.serve_all(tag, &elsewhere), expected);
         assert!(bench.shell.locks.is_empty());
     }
 }
@@ -192,12 +144,7 @@ fn an_expired_key_starts_anew_with_a_register() {
     let expired = Record::of_register(version(5), Some(UnixMillis(WALL.0 - 1)), Some(b"40"));
     bench.shell.record = Some(expired.clone());
     let tag = add(&mut bench, 2);
-    let asked = bench.shell.sent[0].to.0;
-    bench.serve(asked, &expired);
-    assert!(writes_register(&bench));
-    bench.commit(true);
-    bench.serve(asked, &expired);
-    assert_eq!(bench.outcome(tag), integer(2));
+    assert_eq!(bench.serve_all(tag, &expired), integer(2));
     let here = bench.shell.record.clone().unwrap();
     assert_eq!((here.view(WALL), here.expiry(WALL)), (Some(View::Bytes(b"2")), None));
 }
@@ -209,9 +156,7 @@ fn a_key_that_will_expire_keeps_its_expiry() {
     let mortal = Record::of_register(version(5), Some(expiry), Some(b"40"));
     bench.shell.record = Some(mortal.clone());
     let tag = add(&mut bench, 2);
-    bench.commit(true);
-    bench.serve(2, &mortal);
-    assert_eq!(bench.outcome(tag), integer(42));
+    assert_eq!(bench.serve_all(tag, &mortal), integer(42));
     let here = bench.shell.record.clone().unwrap();
     assert_eq!((here.expiry(WALL), here.view(expiry)), (Some(expiry), None));
 }
@@ -222,35 +167,20 @@ fn a_new_actor_leaves_the_cell_of_the_old_one_alone() {
     let before = counter(ACTOR - 1, 7, Version::ZERO, 30);
     bench.shell.record = Some(before.clone());
     let tag = add(&mut bench, 2);
-    let row = bench.shell.applies[0].1.clone();
-    bench.commit(true);
-    bench.serve(2, &before);
-    assert_eq!(bench.outcome(tag), integer(32));
+    let row = bench.proposed();
+    assert_eq!(bench.serve_all(tag, &before), integer(32));
     // A replica that had increments of the old actor which this node lost counts them, too.
     let richer = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(richer.merge(&before).view(WALL), Some(View::Integer(33)));
 }
 
 #[test]
-fn nothing_is_answered_before_the_own_cell_is_stored_here() {
-    let mut bench = Bench::new();
-    let tag = add(&mut bench, 1);
-    bench.serve(2, &Record::ABSENT);
-    bench.serve(3, &Record::ABSENT);
-    assert!(bench.is_open(tag));
-    bench.commit(true);
-    assert_eq!(bench.outcome(tag), integer(1));
-}
-
-#[test]
 fn the_lock_is_kept_until_the_own_cell_is_stored_even_past_the_deadline() {
     let mut bench = Bench::new();
     let tag = add(&mut bench, 1);
-    bench.down(2);
-    bench.down(3);
-    assert_eq!(bench.outcome(tag), timeout(2, 0));
-    assert!(!bench.shell.locks.is_empty());
+    bench.serve(2, &Record::ABSENT);
     bench.wait(5_000);
+    assert_eq!(bench.outcome(tag), timeout(2, 1));
     assert!(!bench.shell.locks.is_empty());
     bench.commit(true);
     assert!(bench.shell.locks.is_empty());
@@ -278,15 +208,15 @@ fn at_one_the_own_store_is_enough() {
 }
 
 #[test]
-fn a_node_whose_store_has_failed_counts_no_more() {
+fn without_acceptors_a_node_whose_store_has_failed_counts_no_more() {
     let mut bench = Bench::new();
-    let seen = add(&mut bench, 5);
+    let seen = add_at(&mut bench, 5, ONE);
     bench.commit(false);
     bench.shell.is_poisoned = true;
     assert!(matches!(bench.outcome(seen), Outcome::Failed(Failure::Timeout { .. })));
     bench.shell.sent.clear();
-    let tag = add(&mut bench, 1);
-    assert_eq!(bench.outcome(tag), unavailable(2, 0));
+    let tag = add_at(&mut bench, 1, ONE);
+    assert_eq!(bench.outcome(tag), unavailable(1, 0));
     assert!(bench.shell.sent.is_empty(), "a cell that does not know of the 5 would undo it on the replicas");
     assert!(bench.shell.locks.is_empty());
 }
@@ -307,8 +237,14 @@ fn a_node_that_may_lack_its_own_cell_asks_a_quorum_of_the_others() {
         let held = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
         bench.serve(2, &held);
         bench.serve(3, &held);
+        if level == QUORUM {
+            for node in [2, 3] {
+                assert!(bench.shell.applies.is_empty(), "both others must accept: this node has no vote");
+                bench.answer(node, |_, request| Message::Held { request, held: RequestId(node) });
+            }
+            [2, 3].into_iter().for_each(|node| bench.answer(node, |_, request| Message::Applied { request }));
+        }
         bench.commit(true);
-        bench.serve(2, &held);
         assert_eq!(bench.outcome(tag), integer(45), "{level:?}");
     }
 }

@@ -25,7 +25,7 @@ fn hear(bench: &mut Bench, epoch: u64) {
 
 fn ask(bench: &mut Bench) {
     let key = KeyRef::new(0, b"k");
-    let message = Message::Read { request: FORWARDED, key };
+    let message = Message::Read { request: FORWARDED, level: super::QUORUM.into(), key };
     bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, message);
 }
 

@@ -3,13 +3,13 @@
 mod asks;
 mod counters;
 mod counts;
-mod entrust;
 mod fence;
 mod full;
 mod groups;
 mod keepers;
 mod modifies;
 mod reads;
+mod recovery;
 mod scans;
 mod serving;
 mod siblings;
@@ -20,11 +20,11 @@ mod transactions;
 mod writes;
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, SlotSet, UnixMillis, Version};
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, UnixMillis, Version};
 
 use super::keepers::Keepers;
 use super::{
@@ -64,8 +64,10 @@ struct Script {
     sent: Vec<Sent>,
     responses: Vec<Vec<u8>>,
     applies: Vec<(Ticket, Record)>,
-    /// Places in `applies` of those to be read back.
-    asking: HashSet<usize>,
+    /// Changes of the transaction log that are in the batch, and the log on disk.
+    logging: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
+    log: BTreeMap<Vec<u8>, Vec<u8>>,
+    is_incomplete: bool,
     /// Hints kept here: target, clock missed.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
@@ -97,8 +99,6 @@ struct Script {
 }
 
 impl Shell for Script {
-    fn withhold(&mut self, _: u64) {}
-
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
         if self.full_queues.contains(&to) {
             return false;
@@ -145,9 +145,12 @@ impl Shell for Script {
         self.applies.push((ticket, Record::of_row(row)));
     }
 
-    fn apply_and_read(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.asking.insert(self.applies.len());
-        self.apply(ticket, row);
+    fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
+        self.logging.push((ticket, key.to_vec(), value.map(<[u8]>::to_vec)));
+    }
+
+    fn is_complete(&self, _: Slot) -> bool {
+        !self.is_incomplete
     }
 
     fn hint(&mut self, target: NodeId, _key: KeyRef<'_>, missed: Version) {
@@ -248,6 +251,7 @@ impl Bench {
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
         // All of that was long ago.
         core.env.peers.keepers = Keepers::default();
+        core.env.peers.settled_at = Some(MonoMicros(0));
         Bench { core, shell, now, clock, key, replicas, tags: 0 }
     }
 
@@ -313,7 +317,8 @@ impl Bench {
             | Message::ClockRead { request }
             | Message::Channels { request, .. }
             | Message::Change { request, .. }
-            | Message::Unit { request, .. }
+            | Message::Prepare { request, .. }
+            | Message::Paxos { request, .. }
             | Message::Settle { request, .. }
             | Message::Horizon { request, .. } => *request,
             other => panic!("not a request: {other:?}"),
@@ -329,13 +334,9 @@ impl Bench {
         self.answer(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
             Message::Digest { .. } => Message::Digested { request, digest: record.digest() },
-            Message::Apply { row, want_digest, .. } => {
-                let digest = want_digest.then(|| record.merge(&Record::of_row(row)).digest());
-                Message::Applied { request, digest }
-            }
-            Message::Repair { .. } => Message::Applied { request, digest: None },
+            Message::Apply { .. } | Message::Repair { .. } => Message::Applied { request },
             Message::Change { made_from, .. } if *made_from == record.digest() => {
-                Message::Applied { request, digest: None }
+                Message::Applied { request }
             }
             Message::Change { .. } => Message::Apart { request },
             other => panic!("not to be served: {other:?}"),
@@ -348,18 +349,23 @@ impl Bench {
 
     /// Commits this node's batch.
     fn commit(&mut self, is_stored: bool) {
-        let asking = std::mem::take(&mut self.shell.asking);
-        for (place, (ticket, rows)) in std::mem::take(&mut self.shell.applies).into_iter().enumerate() {
+        let applies = std::mem::take(&mut self.shell.applies);
+        for (ticket, key, value) in std::mem::take(&mut self.shell.logging) {
+            match value {
+                Some(value) if is_stored => drop(self.shell.log.insert(key, value)),
+                None if is_stored => drop(self.shell.log.remove(&key)),
+                _ => {}
+            }
+            self.core.applied(
+                &mut self.shell,
+                self.now,
+                ticket,
+                is_stored.then_some(()).ok_or(Reason::Storage),
+            );
+        }
+        for (ticket, rows) in applies {
             if let Some(record) = self.shell.record.as_mut().filter(|_| is_stored) {
                 *record = record.merge(&rows);
-            }
-            if is_stored && asking.contains(&place) {
-                let read = self.shell.record.clone();
-                match read {
-                    Some(_) => self.core.local_record(&mut self.shell, self.now, ticket, read),
-                    None => self.shell.disk_reads.push(ticket),
-                }
-                continue;
             }
             let is_behind = rows.register().is_some_and(|string| string.version.hlc <= self.shell.changing);
             if is_stored && is_behind {

@@ -100,7 +100,7 @@ fn a_large_collection_is_sent_only_to_who_wants_all_of_it() {
         let mut bench = Bench::new();
         bench.shell.record = Some(held.clone());
         let request = RequestId(9);
-        let read = Message::Read { request, key: key.to(extent) };
+        let read = Message::Read { request, level: super::QUORUM.into(), key: key.to(extent) };
         bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, read);
         let refusal = Message::Failed { request, reason: Reason::Large };
         let expected = if is_sent { Message::Found { request, record: held } } else { refusal };

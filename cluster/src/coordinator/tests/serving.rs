@@ -25,55 +25,18 @@ fn receive(bench: &mut Bench, message: Message<'_>) {
 #[test]
 fn a_row_is_acknowledged_once_it_is_stored() {
     let mut bench = Bench::new();
-    receive(
-        &mut bench,
-        Message::Apply { request: REQUEST, row: row(1), want_digest: false, hints: HintTargets::NONE },
-    );
+    receive(&mut bench, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
     assert!(bench.responses().is_empty());
     bench.commit(true);
-    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST, digest: None }]);
+    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST }]);
 }
 
 #[test]
 fn a_row_that_could_not_be_stored_is_refused() {
-    for want_digest in [false, true] {
-        let mut bench = Bench::new();
-        receive(
-            &mut bench,
-            Message::Apply { request: REQUEST, row: row(1), want_digest, hints: HintTargets::NONE },
-        );
-        bench.commit(false);
-        assert_eq!(bench.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
-        assert_eq!(bench.core.in_flight(), 0);
-    }
-}
-
-#[test]
-fn a_wanted_digest_is_that_of_the_record_with_the_row() {
     let mut bench = Bench::new();
-    receive(
-        &mut bench,
-        Message::Apply { request: REQUEST, row: row(1 << 30), want_digest: true, hints: HintTargets::NONE },
-    );
-    bench.commit(true);
-    let digest = Some(Record::of_row(&row(1 << 30)).digest());
-    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST, digest }]);
-}
-
-#[test]
-fn a_wanted_digest_may_come_from_disk() {
-    let mut bench = Bench::new();
-    bench.shell.record = None;
-    receive(
-        &mut bench,
-        Message::Apply { request: REQUEST, row: row(1), want_digest: true, hints: HintTargets::NONE },
-    );
-    bench.commit(true);
-    assert!(bench.responses().is_empty());
-    let ticket = bench.shell.disk_reads.remove(0);
-    bench.core.local_record(&mut bench.shell, bench.now, ticket, Some(value(7, b"w")));
-    let digest = Some(value(7, b"w").digest());
-    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST, digest }]);
+    receive(&mut bench, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
+    bench.commit(false);
+    assert_eq!(bench.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
     assert_eq!(bench.core.in_flight(), 0);
 }
 
@@ -83,8 +46,8 @@ fn records_and_digests_are_read_for_peers_from_memory_or_disk() {
     let mut bench = Bench::new();
     for is_on_disk in [false, true] {
         bench.shell.record = (!is_on_disk).then(|| record.clone());
-        receive(&mut bench, Message::Read { request: REQUEST, key: KEY });
-        receive(&mut bench, Message::Digest { request: REQUEST, key: KEY });
+        receive(&mut bench, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
+        receive(&mut bench, Message::Digest { request: REQUEST, level: super::QUORUM.into(), key: KEY });
         for ticket in std::mem::take(&mut bench.shell.disk_reads) {
             bench.core.local_record(&mut bench.shell, bench.now, ticket, Some(record.clone()));
         }
@@ -94,7 +57,7 @@ fn records_and_digests_are_read_for_peers_from_memory_or_disk() {
         bench.shell.responses.clear();
     }
     bench.shell.record = None;
-    receive(&mut bench, Message::Read { request: REQUEST, key: KEY });
+    receive(&mut bench, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
     let ticket = bench.shell.disk_reads.remove(0);
     bench.core.local_record(&mut bench.shell, bench.now, ticket, None);
     assert_eq!(bench.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
@@ -107,7 +70,7 @@ fn a_repair_stores_every_row_and_is_answered_once_or_not_at_all() {
     receive(&mut bench, Message::Repair { request: REQUEST, key: KEY, record: rows.clone() });
     assert_eq!(bench.shell.applies.len(), 2);
     bench.commit(true);
-    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST, digest: None }]);
+    assert_eq!(bench.responses(), [Message::Applied { request: REQUEST }]);
     assert_eq!(bench.shell.record, Some(rows.clone()));
     receive(&mut bench, Message::Repair { request: RequestId::NONE, key: KEY, record: rows });
     bench.commit(true);
@@ -156,7 +119,7 @@ fn pages_for_peers_are_bounded_whatever_they_ask() {
 fn answers_to_nothing_are_ignored() {
     let mut bench = Bench::new();
     for request in [REQUEST, RequestId::NONE, RequestId(u64::MAX)] {
-        receive(&mut bench, Message::Applied { request, digest: None });
+        receive(&mut bench, Message::Applied { request });
         receive(&mut bench, Message::Found { request, record: Record::ABSENT });
         receive(&mut bench, Message::Failed { request, reason: Reason::Storage });
     }
@@ -168,10 +131,13 @@ fn propose(bench: &mut Bench, record: &Record, holds: bool) {
     let name = bench.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL.0 << 16) };
     let (request, asked_at, made_from) = (REQUEST, row.version.hlc, record.digest());
-    receive(bench, Message::Change { request, asked_at, made_from, holds, row });
+    receive(
+        bench,
+        Message::Change { request, asked_at, made_from, holds, quorums: crate::level::Quorums::Strict, row },
+    );
 }
 
-const APPLIED: Message<'static> = Message::Applied { request: REQUEST, digest: None };
+const APPLIED: Message<'static> = Message::Applied { request: REQUEST };
 const APART: Message<'static> = Message::Apart { request: REQUEST };
 
 #[test]
@@ -199,6 +165,7 @@ fn a_replica_accepts_a_row_if_it_holds_what_that_was_made_from() {
             asked_at: other.version.hlc,
             made_from: there.digest(),
             holds: false,
+            quorums: crate::level::Quorums::Strict,
             row: other,
         },
     );

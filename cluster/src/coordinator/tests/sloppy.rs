@@ -315,14 +315,14 @@ fn a_stand_in_leads_a_read_modify_write_only_when_no_replica_is_alive() {
 fn a_node_asked_to_lead_takes_a_place_and_keeps_a_hint() {
     let (mut bench, walk) = with(|replicas| !replicas.contains(&NodeId(1)));
     bench.forward_from(2, ADD, (QUORUM, QUORUM));
-    assert_eq!(bench.hints_here(), [walk[2]]);
-    assert!(bench.is_idle(walk[2]) && bench.hints_sent(walk[0]).is_empty());
-    bench.commit(true);
     let theirs = counter(99, 3, Version::ZERO, 40);
-    // What a stand-in has counts only beside what all replicas that are alive have.
-    for (replica, _) in [(0, "digest"), (0, "record"), (1, "row"), (1, "record"), (0, "repair")] {
+    // What a fallback has counts only beside what all replicas that are alive have.
+    for replica in [0, 1] {
         bench.serve(walk[replica].0, &theirs);
     }
+    assert_eq!(bench.hints_here(), [walk[2]]);
+    assert!(bench.is_idle(walk[2]) && bench.hints_sent(walk[0]).is_empty());
+    bench.serve(walk[0].0, &theirs);
     let result = Ok(ModifyReply::Integer(42));
     bench.commit(true);
     assert_eq!(bench.responses(), [Message::Modified { request: FORWARDED, result }]);
@@ -332,9 +332,8 @@ fn a_node_asked_to_lead_takes_a_place_and_keeps_a_hint() {
 fn an_increment_answers_gives_its_lock_back_and_still_sees_to_silent_replicas() {
     let mut bench = Bench::new();
     let tag = bench.modify(&ADD, (QUORUM, QUORUM));
+    bench.serve(2, &Record::ABSENT);
     bench.commit(true);
-    let one_cell = bench.shell.record.clone().unwrap();
-    bench.answer(2, |_, request| Message::Applied { request, digest: Some(one_cell.digest()) });
     assert_eq!(bench.outcome(tag), Outcome::Modified(ModifyReply::Integer(2)));
     assert!(bench.shell.locks.is_empty() && bench.core.in_flight() == 0);
     assert!(bench.shell.hints.is_empty());
@@ -367,9 +366,9 @@ fn rows_from_peers_bring_their_hints_and_never_one_for_this_node() {
     let record = value(5, b"v");
     let row = record.rows(key).next().unwrap();
     let ids = [1u64, 8].map(u64::to_le_bytes);
-    for want_digest in [false, true] {
+    for _ in 0..2 {
         let hints = HintTargets::new(&ids).unwrap();
-        let message = Message::Apply { request: RequestId(5), row, want_digest, hints };
+        let message = Message::Apply { request: RequestId(5), row, hints };
         bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, message);
         assert_eq!(bench.shell.hints.pop(), Some((NodeId(8), version(5))));
         assert!(bench.shell.hints.is_empty());

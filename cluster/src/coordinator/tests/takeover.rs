@@ -135,11 +135,21 @@ fn nobody_accepts_what_has_been_taken_over() {
     };
     for asked_at in [ASKED_AT, Hlc(ASKED_AT.0 + 1)] {
         let (request, made_from) = (RequestId(asked_at.0), Record::ABSENT.digest());
-        receive(&mut bench, Message::Change { request, asked_at, made_from, holds: false, row });
+        receive(
+            &mut bench,
+            Message::Change {
+                request,
+                asked_at,
+                made_from,
+                holds: false,
+                quorums: crate::level::Quorums::Strict,
+                row,
+            },
+        );
     }
     bench.commit(true);
     let (refused, accepted) = (RequestId(ASKED_AT.0), RequestId(ASKED_AT.0 + 1));
-    let applied = Message::Applied { request: accepted, digest: None };
+    let applied = Message::Applied { request: accepted };
     let told = Message::TakeOver { key_hash: key.hash64(), asked_at: ASKED_AT };
     assert_eq!(bench.responses(), [told, Message::Apart { request: refused }, applied]);
 }

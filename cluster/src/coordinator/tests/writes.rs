@@ -30,7 +30,7 @@ fn every_replica_gets_the_same_row() {
     let here = bench.shell.applies[0].1.clone();
     for node in [2, 3] {
         let requests = bench.requests(node);
-        let (_, Message::Apply { row, want_digest: false, .. }) = &requests[0] else { panic!("no row") };
+        let (_, Message::Apply { row, .. }) = &requests[0] else { panic!("no row") };
         assert_eq!(Record::of_row(row), here);
         assert_eq!(row.version.node, 1);
     }
@@ -199,12 +199,12 @@ fn a_replica_says_that_it_may_have_a_newer_string() {
         bench.shell.newest = Hlc(newest);
         let (request, key, version) = (RequestId(7), KeyRef::new(0, b"k"), Version { hlc: Hlc(10), node: 2 });
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
-        let message = Message::Apply { request, row, want_digest: false, hints: HintTargets::NONE };
+        let message = Message::Apply { request, row, hints: HintTargets::NONE };
         bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, message);
         bench.commit(true);
         let answer = match is_overtaken {
             true => Message::Overtaken { request, by_change: false },
-            false => Message::Applied { request, digest: None },
+            false => Message::Applied { request },
         };
         assert_eq!(Message::decode(&bench.shell.responses[0]).unwrap(), answer);
     }

@@ -86,6 +86,7 @@ impl Rocks {
         let mut copy = Copy { damaged, fresh, followed, options: WriteOptions::default() };
         copy.take_whole(Family::Meta)?;
         copy.take_whole(Family::Hints)?;
+        copy.take_whole(Family::Transactions)?;
         let gaps = copy.take_rows(&copy.damaged, PrefixRange::ALL)?;
         if has_replicas {
             copy.cut_off(&gaps)?;

@@ -3,7 +3,8 @@
 //! - **Whole**: a transfer stands in the ledgers of both its accounts, or in neither, and each balance is what its ledger makes it, with what
 //!   was deposited. Each job is on one list, and moved once from each.
 //! - **True**: what was acknowledged is seen by whatever begins later. What was refused is never seen.
-//! - **Never in part**: once a plain read has shown a transfer in one ledger, a majority holds it in the other.
+//! - **Never in part**: once a plain read has shown a transfer in one ledger, whatever begins later sees it in both.
+//! - **Unique**: no number of the sequence is drawn twice, by INCR or by a transaction, and none is lost or goes backward.
 //! - **In order**: nothing that was acknowledged lies between what a transaction has read of a mark and what it has written. (Strings alone:
 //!   of sums and sets nothing is lost by being overlooked.)
 
@@ -31,6 +32,8 @@ struct Entry {
     program: Program,
     begun_at: Micros,
     ended: Option<(Micros, End)>,
+    /// When a plain read first showed it.
+    shown_at: Option<Micros>,
 }
 
 impl Entry {
@@ -39,6 +42,15 @@ impl Entry {
         match self.ended {
             Some((at, End::Done(_))) if at < since => Some(true),
             Some((_, End::Refused)) => Some(false),
+            _ => self.shown_at.is_some_and(|at| at < since).then_some(true),
+        }
+    }
+
+    /// If it is a transfer from or to `account`, its other account.
+    fn other_account(&self, account: usize) -> Option<usize> {
+        match self.program {
+            Program::Transfer { from, to, .. } if from == account => Some(to),
+            Program::Transfer { from, to, .. } if to == account => Some(from),
             _ => None,
         }
     }
@@ -51,8 +63,8 @@ pub(crate) struct Books {
     jobs: usize,
     /// Jobs, and the lists that they were taken from.
     moved: BTreeSet<(u64, usize)>,
-    /// Some node may not have counted on another: then two lead one key, and INCR is not serial with what sets it.
-    pub(super) has_fault: bool,
+    /// When each value of the sequence was seen, and whether by the operation that made it.
+    numbers: Vec<(Micros, i64, bool)>,
     /// Of each mark what transactions have read and written, and the versions of acknowledged writes.
     marks: [Marked; MARK_COUNT],
 }
@@ -72,7 +84,7 @@ impl Books {
 
     pub(super) fn begin(&mut self, id: u64, program: Program, now: Micros) {
         self.jobs += usize::from(program == Program::Push);
-        self.entries.insert(id, Entry { program, begun_at: now, ended: None });
+        self.entries.insert(id, Entry { program, begun_at: now, ended: None, shown_at: None });
     }
 
     /// `id` has ended `now`, having `seen` what it was committed on at `since`.
@@ -87,6 +99,7 @@ impl Books {
         let Some(entry) = self.entries.get_mut(&id) else { return Ok(()) };
         entry.ended = Some((now, end));
         let program = entry.program;
+        ensure!(end != End::Refused || entry.shown_at.is_none(), "it was shown, and is reported as not done");
         let End::Done(version) = end else { return Ok(()) };
         if let (Program::Write { mark }, Some(version)) = (program, version) {
             self.marks[mark].written.push(version);
@@ -100,22 +113,70 @@ impl Books {
         if let (Program::Move { from }, Some(job)) = (program, seen.moved) {
             ensure!(self.moved.insert((job, from)), "job {job} was taken twice from list {from}");
         }
+        if let Some(number) = seen.number {
+            self.judge_number(program, number, (since, now))?;
+        }
         self.judge(seen, (since, now))
     }
 
-    /// Judges a `ledger` that a plain read shows. `held`: of each account, its ledger on each replica at that moment.
-    pub(super) fn judge_shown(&self, ledger: &[u64], held: &[Vec<Vec<u64>>]) -> Verdict {
-        for id in ledger {
-            let Program::Transfer { from, to, .. } = self.entries[id].program else { continue };
-            for replicas in [&held[from], &held[to]] {
-                let holders = replicas.iter().filter(|ledger| ledger.contains(id)).count();
-                ensure!(
-                    2 * holders > replicas.len(),
-                    "transfer {id} is shown, and the next read of its other ledger may miss it"
-                );
+    /// Judges the `ledger` of `account` that a plain read has shown, which began at `since` and ends `now`.
+    pub(super) fn judge_shown(
+        &mut self,
+        account: usize,
+        ledger: &[u64],
+        (since, now): (Micros, Micros),
+    ) -> Verdict {
+        let shown: BTreeSet<u64> = ledger.iter().copied().collect();
+        for (id, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.other_account(account).is_some())
+        {
+            let is_shown = shown.contains(id);
+            ensure!(
+                entry.must_be_seen(since).is_none_or(|must| must == is_shown),
+                "transfer {id} is shown in ledger {account}: {is_shown}, {entry:?}"
+            );
+            if is_shown {
+                entry.shown_at.get_or_insert(now);
             }
         }
         Ok(())
+    }
+
+    /// The other account of transfer `id`.
+    pub(super) fn other_account(&self, id: u64, account: usize) -> Option<usize> {
+        self.entries.get(&id)?.other_account(account)
+    }
+
+    /// Judges the value of the sequence that `program` has read or made between `since` and `now`.
+    fn judge_number(&mut self, program: Program, number: i64, (since, now): (Micros, Micros)) -> Verdict {
+        let adds = || {
+            self.entries.values().filter(|entry| matches!(entry.program, Program::Increment | Program::Bump))
+        };
+        let most = adds().filter(|entry| entry.must_be_seen(since) != Some(false)).count();
+        let least = adds().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
+        ensure!(
+            (least..=most).contains(&(number as usize)),
+            "the sequence is {number} after {least} to {most} increments"
+        );
+        // A read may show an INCR that has no reply, which a later command need not see: `docs/consistency.md`.
+        let is_unanswered = |entry: &Entry| {
+            entry.program == Program::Increment && matches!(entry.ended, Some((_, End::InDoubt)))
+        };
+        let has_unanswered = adds().any(is_unanswered);
+        let earlier =
+            self.numbers.iter().filter(|&&(at, _, is_drawn)| at < since && (is_drawn || !has_unanswered));
+        let (before, is_drawn) =
+            (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::Glance);
+        ensure!(number >= before + i64::from(is_drawn), "the sequence is {number} after {before}");
+        let is_repeated =
+            is_drawn && self.numbers.iter().any(|&(_, other, is_drawn)| is_drawn && other == number);
+        ensure!(!is_repeated, "number {number} was drawn twice");
+        self.numbers.push((now, number, is_drawn));
+        Ok(())
+    }
+
+    /// Judges the value of the sequence when all is over.
+    pub(super) fn judge_last_number(&mut self, number: i64, now: Micros) -> Verdict {
+        self.judge_number(Program::Glance, number, (now, now))
     }
 
     /// Judges what was seen by somebody who looked at some moment of this time.
@@ -161,7 +222,7 @@ impl Books {
             let repeated = repeated(ledger.iter().copied());
             ensure!(repeated.is_empty(), "{repeated:?} stand twice in ledger {account}");
             ensure!(
-                (least..=most).contains(balance) || self.has_fault && account == 0,
+                (least..=most).contains(balance),
                 "account {account} was seen with {balance}, and its ledger and deposits make {least} to {most}"
             );
         }
@@ -180,10 +241,22 @@ impl Books {
         Ok(())
     }
 
-    /// Judges what is there in the end if both sides of a broken network went on: no element is lost that was acknowledged.
+    /// Judges what is there in the end if both sides of a broken network went on: no element is lost that was acknowledged, and no
+    /// transfer is applied in part.
     pub(super) fn judge_kept(&self, seen: &Seen) -> Verdict {
         let jobs: BTreeSet<u64> = seen.lists.iter().flatten().copied().collect();
         for (id, entry) in &self.entries {
+            if let (Program::Transfer { from, to, .. }, false) = (entry.program, seen.accounts.is_empty()) {
+                let sets = [from, to].into_iter().filter(|account| super::program::is_set(*account));
+                let is_there: BTreeSet<bool> =
+                    sets.map(|account| seen.accounts[account].1.contains(id)).collect();
+                ensure!(is_there.len() < 2, "transfer {id} was applied in part: {entry:?}");
+                let is_refused = matches!(entry.ended, Some((_, End::Refused)));
+                ensure!(
+                    !is_refused || !is_there.contains(&true),
+                    "transfer {id} was refused, and applied: {entry:?}"
+                );
+            }
             if !matches!(entry.ended, Some((_, End::Done(_)))) {
                 continue;
             }

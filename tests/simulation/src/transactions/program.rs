@@ -19,7 +19,9 @@ const LIST_COUNT: usize = 3;
 /// Strings that everybody writes.
 pub(super) const MARKS: usize = LISTS + LIST_COUNT;
 pub(super) const MARK_COUNT: usize = 2;
-pub(super) const KEYS: usize = MARKS + MARK_COUNT;
+/// A counter that clients draw numbers from.
+const SEQUENCE: usize = MARKS + MARK_COUNT;
+pub(super) const KEYS: usize = SEQUENCE + 1;
 /// So many jobs there are.
 const JOBS_MAX: usize = 150;
 
@@ -39,6 +41,12 @@ pub(super) enum Program {
     Peek { account: usize },
     /// INCRBY of an account, by itself.
     Deposit { account: usize, amount: i64 },
+    /// INCR of the sequence, by itself.
+    Increment,
+    /// Increments the sequence by GET and SET, as a script does.
+    Bump,
+    /// GET of the sequence, by itself.
+    Glance,
     /// RPUSH of a new job, by itself.
     Push,
     /// SET of a mark, by itself.
@@ -54,6 +62,8 @@ pub(super) struct Seen {
     pub(super) ledger: Vec<u64>,
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
+    /// The value of the sequence that it has read or made.
+    pub(super) number: Option<i64>,
     /// The job that it has moved.
     pub(super) moved: Option<u64>,
     /// Of each mark the version that it has read, and the one that it has written.
@@ -66,6 +76,7 @@ pub(super) fn name(key: usize) -> Vec<u8> {
         0..LEDGERS => format!("account:{key}"),
         LEDGERS..LISTS => format!("ledger:{}", key - LEDGERS),
         LISTS..MARKS => format!("jobs:{}", key - LISTS),
+        SEQUENCE => "sequence".into(),
         _ => format!("mark:{}", key - MARKS),
     }
     .into_bytes()
@@ -80,7 +91,10 @@ impl Program {
     pub(super) fn pick(random: &mut Random, jobs: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNTS);
-        match random.below(140) {
+        match random.below(170) {
+            160.. => Program::Glance,
+            150.. => Program::Bump,
+            125.. => Program::Increment,
             100.. => Program::Peek { account },
             0..35 => {
                 let to = (account + random.within(1..ACCOUNTS as u64) as usize) % ACCOUNTS;
@@ -90,21 +104,26 @@ impl Program {
             45..60 => Program::Move { from: random.index(LIST_COUNT - 1) },
             60..68 => Program::Count,
             68..75 => Program::Mark,
-            // Of the even accounts only the first.
-            75..84 => Program::Deposit { account: if account == 2 { 0 } else { account }, amount },
+            75..84 => Program::Deposit { account, amount },
             84..92 if jobs < JOBS_MAX => Program::Push,
             _ => Program::Write { mark: random.index(MARK_COUNT) },
         }
     }
 
-    /// The keys that it reads or changes. If it is one, this is no transaction.
+    /// Whether it is a transaction, and not a single command.
+    pub(super) fn is_transaction(self) -> bool {
+        self == Program::Bump || self.keys().len() > 1
+    }
+
+    /// The keys that it reads or changes.
     pub(super) fn keys(self) -> Vec<usize> {
         match self {
             Program::Transfer { from, to, .. } => vec![from, to, LEDGERS + from, LEDGERS + to],
             Program::Audit => (0..LISTS).collect(),
             Program::Move { from } => vec![LISTS + from, LISTS + from + 1],
             Program::Count => (LISTS..MARKS).collect(),
-            Program::Mark => (MARKS..KEYS).collect(),
+            Program::Mark => (MARKS..SEQUENCE).collect(),
+            Program::Increment | Program::Bump | Program::Glance => vec![SEQUENCE],
             Program::Deposit { account, .. } => vec![account],
             Program::Peek { account } => vec![LEDGERS + account],
             Program::Push => vec![LISTS],
@@ -116,6 +135,7 @@ impl Program {
     pub(super) fn single<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Modify<'a>> {
         match self {
             Program::Deposit { amount, .. } => Some(Modify::Add { delta: amount }),
+            Program::Increment => Some(Modify::Add { delta: 1 }),
             Program::Push => {
                 put_command(commands, b"rpush", [value].into_iter());
                 Some(Modify::Run { commands })
@@ -152,14 +172,19 @@ impl Program {
                 let version = |draft: &Draft, mark| {
                     draft.get(KeyRef::new(0, &name(mark))).map(gyre_storage::Record::newest_version)
                 };
-                for mark in MARKS..KEYS {
+                for mark in MARKS..SEQUENCE {
                     let before = version(draft, mark).unwrap_or_default();
                     set(draft, mark, &value(id), around);
                     seen.marks.push((before, version(draft, mark).unwrap_or_default()));
                 }
             }
             Program::Peek { account } => seen.ledger = ledger(draft, account, around),
-            Program::Deposit { .. } | Program::Push | Program::Write { .. } => {}
+            Program::Glance => seen.number = Some(balance(draft, SEQUENCE, around)),
+            Program::Bump => {
+                let number = *seen.number.insert(balance(draft, SEQUENCE, around) + 1);
+                set(draft, SEQUENCE, number.to_string().as_bytes(), around);
+            }
+            Program::Deposit { .. } | Program::Increment | Program::Push | Program::Write { .. } => {}
         }
         seen
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use gyre_storage::Version;
 
-use super::context::Context;
-use super::locks::{Claim, Lock, Waits};
-use super::shell::Shell;
+use crate::coordinator::context::Context;
+use crate::coordinator::locks::{Claim, Lock, Waits};
+use crate::coordinator::shell::Shell;
 use crate::transaction::Part;
 
 /// Keys that are locked one after the other.

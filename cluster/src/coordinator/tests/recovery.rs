@@ -1,0 +1,236 @@
+//! Transactions whose coordinator or participants fail.
+
+use std::sync::Arc;
+
+use gyre_storage::{KeyRef, Record};
+
+use super::transactions::{COMMITTED, id, part};
+use super::{Bench, ONE, QUORUM, timeout};
+use crate::coordinator::TransactionTable;
+use crate::level::Level;
+use crate::message::{Levels, Message, Reason, RequestId};
+use crate::modify::Modify;
+use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
+use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
+
+const FIRST: Ballot = Ballot { round: 1, node: 1 };
+const COORDINATORS_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
+
+/// This node has prepared transaction 5 of node 2, which writes the bench's key.
+fn prepared() -> Bench {
+    let mut bench = Bench::new();
+    bench.prepare_keys(5, &[&bench.key.clone()]);
+    bench
+}
+
+impl Bench {
+    /// A new process on the same disk.
+    fn restarted(self) -> Bench {
+        let mut bench = Bench::new();
+        bench.core.env.config.transactions =
+            Arc::new(TransactionTable::load(self.shell.log.clone()).unwrap());
+        bench.shell.log = self.shell.log;
+        bench.core.recover_transactions(bench.now);
+        bench
+    }
+
+    /// This node and node 3, which has `accepted` a vote or none, decide.
+    #[track_caller]
+    fn decide_with_third(&mut self, accepted: Option<Vote>, decision: Decision) {
+        self.commit(true);
+        self.votes(3, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted });
+        self.commit(true);
+        self.votes(3, PaxosRequest::Accept(Vote { ballot: FIRST, decision }), PaxosReply::Accepted(FIRST));
+        self.commit(true);
+        self.votes(3, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
+    }
+
+    fn has_applied(&self) -> bool {
+        self.shell.record != Some(Record::ABSENT)
+    }
+
+    /// Node 3 reads the bench's key at `level`. Returns the replies that it has so far.
+    fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
+        self.shell.responses.clear();
+        let name = self.key.clone();
+        self.receive_from(
+            3,
+            Message::Read {
+                request: RequestId(8),
+                level: level.into(),
+                key: KeyRef::new(0, name.as_bytes()),
+            },
+        );
+        self.responses()
+    }
+}
+
+#[test]
+fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
+    for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATORS_VOTE), Decision::Commit)] {
+        let mut bench = prepared();
+        bench.down(2);
+        bench.wait(1);
+        bench.decide_with_third(accepted, decision);
+        assert_eq!(bench.has_applied(), decision == Decision::Commit);
+        assert!(bench.shell.locks.is_empty());
+        assert_eq!(bench.shell.hints.len(), if bench.has_applied() { 2 } else { 0 });
+
+        bench.wait(10_000);
+        assert!(
+            bench.requests(3).is_empty() && !bench.shell.log.is_empty(),
+            "node 2 does not know the decision"
+        );
+        bench.core.peer_up(&mut bench.shell, NodeId(2));
+        bench.wait(20);
+        for node in [2, 3] {
+            bench.votes(node, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
+        }
+        bench.assert_clean();
+    }
+}
+
+#[test]
+fn an_intent_survives_a_restart_and_any_timeout() {
+    let mut bench = prepared().restarted();
+    bench.down(2);
+    bench.down(3);
+    bench.wait(3_600_000);
+    bench.core.peer_up(&mut bench.shell, NodeId(3));
+    bench.ask_to_prepare(6, vec![part(&bench.key, &Record::ABSENT, true)]);
+    assert_eq!(bench.responses(), [Message::Failed { request: RequestId(6), reason: Reason::InDoubt }]);
+    let levels = Levels::from((QUORUM, QUORUM));
+    let tag = bench.modify(&Modify::Add { delta: 1 }, levels);
+    assert_eq!(bench.outcome(tag), Outcome::Failed(Failure::InDoubt));
+    bench.wait(20);
+    bench.decide_with_third(Some(COORDINATORS_VOTE), Decision::Commit);
+    assert!(bench.has_applied());
+}
+
+#[test]
+fn promises_and_votes_survive_a_restart() {
+    let mut bench = prepared();
+    let ballot = Ballot { round: 4, node: 3 };
+    bench.paxos_from(2, 5, PaxosRequest::Commit { is_decisive: false });
+    bench.commit(true);
+    bench.paxos_from(3, 5, PaxosRequest::Promise(ballot));
+    bench.commit(true);
+    let mut bench = bench.restarted();
+    bench.paxos_from(2, 5, PaxosRequest::Promise(Ballot { round: 3, node: 2 }));
+    assert_eq!(bench.last_vote(), PaxosReply::Rejected(ballot));
+    let ballot = ballot.next(2);
+    bench.paxos_from(2, 5, PaxosRequest::Promise(ballot));
+    bench.commit(true);
+    assert_eq!(bench.last_vote(), PaxosReply::Promised { ballot, accepted: Some(COORDINATORS_VOTE) });
+}
+
+#[test]
+fn an_intent_that_was_written_in_part_is_deleted_after_a_restart() {
+    let mut bench = Bench::new();
+    let mut parts = bench.two(&Record::ABSENT);
+    parts[0].rows = super::value(super::ASKED_AT.0, &vec![7; 3 << 20]);
+    bench.ask_to_prepare(5, parts);
+    bench.shell.logging.pop();
+    bench.commit(true);
+    let mut bench = bench.restarted();
+    assert_eq!(bench.read_for_peer(QUORUM).len(), 1);
+    bench.assert_clean();
+}
+
+#[test]
+fn an_acceptor_that_may_have_lost_its_votes_abstains() {
+    let mut bench = Bench::new();
+    bench.shell.is_incomplete = true;
+    bench.paxos_from(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    assert_eq!(bench.last_vote(), PaxosReply::Abstained);
+}
+
+#[test]
+fn a_prepare_that_arrives_after_a_recovery_is_rejected() {
+    let mut bench = Bench::new();
+    bench.paxos_from(3, 5, PaxosRequest::Decide(Decision::Abort));
+    bench.commit(true);
+    bench.prepare_keys(5, &["a"]);
+    assert_eq!(bench.responses()[1..], [Message::Failed { request: RequestId(5), reason: Reason::Busy }]);
+    assert!(bench.shell.locks.is_empty());
+}
+
+#[test]
+fn a_coordinator_whose_voter_dies_commits_with_the_third_replica() {
+    let mut bench = Bench::new();
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    bench.prepares(2);
+    bench.commit(true);
+    bench.prepares(3);
+    bench.down(2);
+    bench.wait(1);
+    bench.decide_with_third(None, Decision::Commit);
+    bench.wait(10);
+    bench.votes(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+    assert_eq!(bench.outcome(tag), Outcome::Committed);
+}
+
+#[test]
+fn a_coordinator_that_is_cut_off_after_its_vote_keeps_the_intent() {
+    let mut bench = Bench::new();
+    bench.down(3);
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    bench.prepares(2);
+    bench.commit(true);
+    bench.down(2);
+    bench.wait(2_000);
+    assert_eq!(bench.outcome(tag), timeout(2, 0));
+    assert!(!bench.has_applied() && bench.shell.log.len() == 2);
+}
+
+#[test]
+fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
+    let mut bench = Bench::new();
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    let Message::Prepare { bytes, .. } = bench.requests(2)[0].1 else { panic!("no prepare") };
+    let transaction = crate::transaction::Intent::decode(bytes).unwrap().id;
+    let step = PaxosRequest::Decide(Decision::Abort);
+    bench.receive_from(2, Message::Paxos { request: RequestId(9), transaction, step, members: None });
+    bench.commit(true);
+    bench.receive_from(2, Message::Forget { transaction });
+    bench.prepares(2);
+    bench.commit_all(vec![], Some(bench.stale(tag)));
+    assert!(!bench.has_applied());
+    bench.assert_clean();
+}
+
+#[test]
+fn a_quorum_read_waits_for_an_intent_and_a_read_at_one_does_not() {
+    let mut bench = prepared();
+    assert_eq!(bench.read_for_peer(ONE).len(), 1);
+    assert!(bench.read_for_peer(QUORUM).is_empty());
+    bench.paxos_from(2, 5, PaxosRequest::Decide(Decision::Commit));
+    bench.commit(true);
+    assert!(matches!(&bench.responses()[1], Message::Found { record, .. } if !record.is_absent()));
+}
+
+#[test]
+fn an_intent_in_doubt_fails_a_strict_read_and_is_ignored_by_a_sloppy_one() {
+    for is_strict in [true, false] {
+        let mut bench = prepared();
+        bench.read_for_peer(if is_strict { Level::strict(QUORUM) } else { QUORUM.into() });
+        bench.wait(1_250);
+        let request = RequestId(8);
+        let expected = match is_strict {
+            true => Message::Failed { request, reason: Reason::InDoubt },
+            false => Message::Found { request, record: Record::ABSENT },
+        };
+        assert_eq!(bench.responses(), [expected]);
+    }
+}
+
+#[test]
+fn a_fence_waits_for_intents_of_the_earlier_ring() {
+    let mut bench = prepared();
+    bench.core.set_ring(Arc::clone(&bench.core.env.ring), 2);
+    bench.wait(1);
+    assert!(!bench.core.fence(2, true));
+    bench.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
+    assert!(bench.core.fence(2, true));
+}

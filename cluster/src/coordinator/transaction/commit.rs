@@ -1,0 +1,401 @@
+//! The coordinator of a transaction that has run, and is to be committed.
+//!
+//! 1. **Validate.** It locks all keys at its own node, and compares its own replicas with what the run has read.
+//! 2. **Prepare.** The other replicas [do the same](super::prepare), and persist the rows as an intent.
+//! 3. **Propose.** Once a majority of each key's replicas has prepared, it persists its own intent and vote, and asks the other acceptors to
+//!    vote for *commit*. With three replicas their vote decides, and they apply the rows in the same write.
+//! 4. **[Apply](apply).** The remaining participants are told the decision, and replicas that did not prepare are sent the rows.
+//!
+//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if a vote fails, the node
+//! [recovers](super::recovery) the transaction like any other, and this operation waits for the result.
+//!
+//! If a key has changed, nothing is done, and the transaction is to run again ([`Outcome::Stale`]).
+//!
+//! A key whose quorum needs fallbacks is prepared without validation: that is atomic, but not isolated. At the write level ONE, steps 2
+//! and 3 are skipped. A transaction that only reads ends after step 2, and persists nothing.
+
+mod apply;
+mod decide;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use gyre_storage::Version;
+
+use super::key_locks::KeyLocks;
+use super::prepare::{VALIDATING, Validation, validate, validate_response};
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Context;
+use crate::coordinator::kept::NO_KEY;
+use crate::coordinator::locks::{Lock, Waits};
+use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::shell::{OpId, Shell, Tag};
+use crate::coordinator::statistics::OperationClass;
+use crate::level::{Consistency, Quorum};
+use crate::message::{Levels, Reason, RequestId};
+use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
+use crate::ring::bit;
+use crate::time::{MonoMicros, Now};
+use crate::transaction::paxos::{Decision, Proposer};
+use crate::transaction::{Members, Part, TransactionId};
+
+/// The rounds of requests, after [`VALIDATING`].
+const PREPARING: u8 = 2;
+const VOTING: u8 = 3;
+const DECIDING: u8 = 4;
+const REPAIRING: u8 = 5;
+
+impl Coordinator {
+    /// Commits the `parts` of a transaction atomically, if every key is still as the transaction has read it.
+    ///
+    /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`] if a key has changed: then nothing was done. `is_fresh`: all keys were read
+    /// at the read level. `held`: what the previous attempt of the same transaction has ended with.
+    #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands")]
+    pub fn commit(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        parts: Vec<Part>,
+        levels: impl Into<Levels>,
+        is_fresh: bool,
+        held: Option<RequestId>,
+    ) {
+        let levels = levels.into();
+        let (mut locks, rank) = held.map(|held| self.take_locks(held)).unwrap_or_default();
+        if parts.is_empty() || !locks.have(&parts) || self.overload().is_some() {
+            locks.give_back(shell);
+            locks = KeyLocks::of(parts.iter());
+        }
+        let commit = CommitOp::new(parts, levels, is_fresh, (locks, rank));
+        let origin = Origin::Client { tag, class: OperationClass::Modify, level: levels.write };
+        self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
+    }
+
+    /// The locks that the attempt `held` has kept, and its rank.
+    fn take_locks(&mut self, held: RequestId) -> (KeyLocks, Version) {
+        let held = OpId::of_request(held).0;
+        match self.operations.operation(held) {
+            Some(AnyOperation::Commit(stale)) if stale.phase == Phase::Stale => {
+                let (mut locks, rank) = (std::mem::take(&mut stale.locks), stale.rank);
+                locks.keep_taken();
+                drop(self.operations.remove(held));
+                (locks, rank)
+            }
+            _ => (KeyLocks::default(), Version::ZERO),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Locking,
+    /// This node's record of the part at this index is being read.
+    Validating(usize),
+    Preparing,
+    /// This node's intent and vote are being persisted.
+    Persisting,
+    Proposing(Proposer),
+    /// The transaction is committed, since this time.
+    Applying(MonoMicros),
+    /// Nothing was done. The next attempt takes over the rank, and any locks.
+    Stale,
+}
+
+/// The replicas of one key. Sets of them are masks of their places.
+#[derive(Debug)]
+struct Target {
+    replicas: Replicas,
+    /// Those that are asked to prepare.
+    participants: u8,
+    prepared: Quorum,
+    /// Those that cannot vote, because an earlier transaction is in doubt there.
+    in_doubt: u8,
+    written: Quorum,
+}
+
+/// What the coordinator knows of a participant, which may be its own node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Participant {
+    Preparing,
+    /// It holds the intent, and has no request to answer.
+    Prepared,
+    Voting,
+    Applying,
+    Applied,
+    /// It holds no intent, and is sent the rows if the transaction commits.
+    Rejected,
+    /// It does not reply any more, and may hold the intent.
+    Lost,
+}
+
+/// See the [module](self).
+#[derive(Debug)]
+pub(crate) struct CommitOp {
+    id: TransactionId,
+    parts: Vec<Part>,
+    /// One for each part.
+    targets: Vec<Target>,
+    levels: Levels,
+    is_fresh: bool,
+    /// When it first tried to commit, and where. The older transaction has precedence.
+    rank: Version,
+    /// Until they pass to this node's entry.
+    locks: KeyLocks,
+    phase: Phase,
+    /// This node's store could not be read, so that this node has no vote.
+    is_abstaining: bool,
+    /// `None` if nothing is persisted before it is applied.
+    members: Option<Members>,
+    participants: BTreeMap<NodeId, Participant>,
+    /// The participants that had prepared when *commit* was proposed. The record is kept until all of them have applied the rows.
+    counted: Vec<NodeId>,
+    /// The decision, once this node has acknowledged one.
+    learned: Arc<OnceLock<Decision>>,
+    /// How many acknowledgements of rows are outstanding from nodes that did not prepare them.
+    repairs: BTreeMap<NodeId, usize>,
+    /// A large transaction has until then, whatever the request timeout.
+    allowed_until: MonoMicros,
+    is_finished: bool,
+}
+
+impl CommitOp {
+    fn new(parts: Vec<Part>, levels: Levels, is_fresh: bool, (locks, rank): (KeyLocks, Version)) -> CommitOp {
+        CommitOp {
+            id: TransactionId(Version::ZERO),
+            targets: Vec::with_capacity(parts.len()),
+            parts,
+            levels,
+            is_fresh,
+            rank,
+            locks,
+            phase: Phase::Locking,
+            is_abstaining: false,
+            members: None,
+            participants: BTreeMap::new(),
+            counted: Vec::new(),
+            learned: Arc::default(),
+            repairs: BTreeMap::new(),
+            allowed_until: MonoMicros::default(),
+            is_finished: false,
+        }
+    }
+
+    /// Chooses the replicas and the participants of each key.
+    fn route(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
+        let Levels { read, write, quorums } = self.levels;
+        for part in &mut self.parts {
+            let replicas = cx.env.replicas(part.key(), quorums);
+            let quorum = replicas.quorum(read.max(write));
+            let takes_room = part.rows.is_live(cx.now.wall) || part.rows.elements().is_some();
+            let replicas = if takes_room { replicas } else { replicas.without_room(quorum) };
+            let refusal = cx.env.refusal(&replicas, quorum);
+            if let Some(failure) =
+                refusal.or_else(|| cx.env.premature_fallback(&replicas, self.levels, cx.now.mono))
+            {
+                return Err(failure);
+            }
+            let mut prepared = replicas.quorum(Consistency::Quorum);
+            part.is_validated =
+                read.min(write) >= Consistency::Quorum && prepared.is_met_with(replicas.live_owners());
+            let participants = match () {
+                () if part.is_validated => replicas.live_owners(),
+                () if part.writes() && write >= Consistency::Quorum => replicas.live_contacts(),
+                () => 0,
+            };
+            for index in (0..replicas.len()).filter(|&index| participants & bit(index) == 0) {
+                if participants == 0 { prepared.ack(index) } else { prepared.fail(index) }
+            }
+            self.targets.push(Target {
+                replicas,
+                participants,
+                prepared,
+                in_doubt: 0,
+                written: replicas.quorum(write),
+            });
+        }
+        Ok(())
+    }
+
+    /// Takes the missing locks. While it holds some it waits only for younger transactions; otherwise it releases them first.
+    fn lock(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.locks.take(cx, self.rank, Waits::All, Waits::Later) != Lock::Taken {
+            return Action::Wait;
+        }
+        self.validate_from(cx, 0)
+    }
+
+    fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
+        let here = cx.env.config.node;
+        let parts = self.parts.iter().zip(&self.targets).enumerate().skip(first);
+        for (index, (part, _)) in
+            parts.filter(|(_, (_, target))| target.replicas.own_place_of(here).is_some())
+        {
+            self.phase = Phase::Validating(index);
+            match validate(cx, part, self.levels.quorums) {
+                Some(Validation::Unchanged) => {}
+                Some(validation) => return self.invalidated(cx, validation),
+                None => return Action::Wait,
+            }
+        }
+        self.prepare(cx)
+    }
+
+    /// This node cannot confirm a key.
+    fn invalidated(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
+        match validation {
+            Validation::Failed(Reason::InDoubt) => Action::fail(Failure::InDoubt),
+            Validation::Failed(Reason::Busy) => self.retry_fresh(cx),
+            Validation::Failed(_) => {
+                self.is_abstaining = true;
+                self.prepare(cx)
+            }
+            // The locks are kept, so that the next attempt finds the keys as it reads them here.
+            _ => self.retry(cx, false),
+        }
+    }
+
+    /// Nothing was done: the transaction is to run again on what the read level shows. Such reads wait for intents, so it keeps no lock.
+    fn retry_fresh(&mut self, cx: &mut Context<'_>) -> Action {
+        self.cancel(cx);
+        self.retry(cx, true)
+    }
+
+    fn retry(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
+        cx.env.statistics.repeated += 1;
+        self.phase = Phase::Stale;
+        Action::Linger(Some(Outcome::Stale { held: cx.op.request(0), is_behind }))
+    }
+
+    /// Whether no node can have voted for *commit*, or ever will.
+    fn may_cancel(&self) -> bool {
+        matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
+    }
+
+    /// The parts that write, with their targets.
+    fn writes(&self) -> impl Iterator<Item = (&Part, &Target)> {
+        self.parts.iter().zip(&self.targets).filter(|(part, _)| part.writes())
+    }
+
+    /// Ends it with an unknown outcome.
+    fn time_out(&self) -> Action {
+        Action::time_out(
+            self.targets.iter().map(|target| target.written.needed()).max().unwrap_or_default(),
+            0,
+        )
+    }
+
+    /// Goes on as far as the replies allow.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Action {
+        match self.phase {
+            Phase::Preparing => self.advance_preparing(cx),
+            Phase::Proposing(_) => self.advance_proposing(cx),
+            Phase::Applying(_) => self.advance_applying(cx),
+            _ => Action::Wait,
+        }
+    }
+
+    /// A committed transaction lingers after its client has the reply, until the other replicas have the rows.
+    fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
+        let Action::Finish(outcome) = action else { return action };
+        assert!(!self.is_finished, "a transaction ends once");
+        self.is_finished = true;
+        if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
+            cx.env.rename_pusher();
+        }
+        if matches!(self.phase, Phase::Applying(_)) {
+            Action::Linger(Some(outcome))
+        } else {
+            Action::Finish(outcome)
+        }
+    }
+}
+
+impl Target {
+    /// The place of `node`, if it is a participant.
+    fn place_of(&self, node: NodeId) -> Option<usize> {
+        self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
+    }
+}
+
+impl Operation for CommitOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.parts.is_empty() {
+            return Action::Finish(Outcome::Committed);
+        }
+        if let Err(failure) = self.route(cx) {
+            return Action::fail(failure);
+        }
+        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        self.id = TransactionId(cx.env.stamp(cx.now));
+        if self.rank == Version::ZERO {
+            self.rank = self.id.0;
+        }
+        let action = self.lock(cx);
+        self.conclude(cx, action)
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        let is_own = cx.is_self(response.from);
+        let action = match (self.phase, &response.content) {
+            (Phase::Locking, Content::Locked) => {
+                self.locks.took_next();
+                self.lock(cx)
+            }
+            (Phase::Validating(index), content) if is_own && response.round == VALIDATING => {
+                match validate_response(self.parts.get(index).expect("a record is read for a part"), content)
+                {
+                    Validation::Unchanged => self.validate_from(cx, index + 1),
+                    validation => self.invalidated(cx, validation),
+                }
+            }
+            (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
+            (Phase::Persisting, content) if is_own && response.round == VOTING => self.persisted(cx, content),
+            (_, content) if response.round == REPAIRING => self.repaired(cx, response.from, content),
+            _ => {
+                self.count(cx, &response);
+                self.advance(cx)
+            }
+        };
+        self.conclude(cx, action)
+    }
+
+    /// Called periodically while other nodes are awaited.
+    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+        match self.phase {
+            Phase::Stale => return Action::Wait,
+            Phase::Applying(since) => self.hurry(cx, since),
+            _ => self.skip_silent(cx),
+        }
+        cx.poll_soon();
+        let action = self.advance(cx);
+        self.conclude(cx, action)
+    }
+
+    fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.phase == Phase::Stale || self.is_finished && cx.now.mono >= self.allowed_until {
+            return Action::Forget;
+        }
+        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        if cx.now.mono < self.allowed_until {
+            return Action::Wait;
+        }
+        let action = if self.may_cancel() { Action::fail(Failure::NobodyLeads) } else { self.time_out() };
+        self.conclude(cx, action)
+    }
+
+    fn linger(&mut self, cx: &mut Context<'_>) -> Action {
+        self.advance(cx)
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        match self.phase {
+            Phase::Applying(_) => self.wind_up(cx),
+            Phase::Persisting | Phase::Proposing(_) => cx.env.expedite(cx.now.mono, self.id),
+            _ => self.cancel(cx),
+        }
+        self.locks.give_back(cx.shell);
+    }
+}

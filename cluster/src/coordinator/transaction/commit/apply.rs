@@ -1,0 +1,203 @@
+//! After the decision to commit: the rows reach every replica, and the transaction is forgotten.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::{CommitOp, DECIDING, PREPARING, Participant, Phase, REPAIRING, Target};
+use crate::coordinator::context::Context;
+use crate::coordinator::operation::{Action, Content, Response};
+use crate::coordinator::shell::Ticket;
+use crate::coordinator::transaction::participant::Requester;
+use crate::level::Verdict;
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::outcome::Outcome;
+use crate::time::MonoMicros;
+use crate::transaction::paxos::{Decision, PaxosRequest};
+
+/// A participant that has not prepared this long after the decision may be waiting for a lock, and later transactions of this node for
+/// it. It is told to stop, and sent the rows.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+
+impl CommitOp {
+    /// The transaction is committed.
+    pub(super) fn committed(&mut self, cx: &mut Context<'_>) -> Action {
+        self.phase = Phase::Applying(cx.now.mono);
+        let here = cx.env.config.node;
+        if self.members.is_some()
+            && self.participants.get(&here).is_none_or(|own| *own == Participant::Rejected)
+        {
+            // This node's entry has nothing but the locks.
+            cx.env.cancel(cx.shell, cx.now.mono, self.id);
+        }
+        let mut others = BTreeSet::new();
+        for target in &mut self.targets {
+            for (index, node) in target
+                .replicas
+                .iter()
+                .filter(|&(_, node)| target.place_of(node).is_none())
+                .collect::<Vec<_>>()
+            {
+                if target.replicas.is_reachable(index) {
+                    _ = others.insert(node)
+                } else {
+                    target.written.fail(index)
+                }
+            }
+        }
+        others.into_iter().for_each(|node| self.send_rows(cx, node, false));
+        Vec::from_iter(self.participants.keys().copied()).into_iter().for_each(|node| self.deliver(cx, node));
+        for (part, Target { replicas, .. }) in
+            self.writes().filter(|(_, target)| target.replicas.index_of(here).is_some())
+        {
+            for index in (0..replicas.len()).filter(|&index| replicas.is_absent(index)) {
+                cx.shell.hint(replicas.owner(index), part.key(), part.rows.newest_version());
+            }
+        }
+        self.advance(cx)
+    }
+
+    /// Sends participant `node` what it needs in its present state: the decision, or the rows.
+    pub(super) fn deliver(&mut self, cx: &mut Context<'_>, node: NodeId) {
+        match self.participants.get(&node) {
+            Some(Participant::Prepared) => {
+                self.participants.insert(node, Participant::Applying);
+                let (request, step) = (cx.op.request(DECIDING), PaxosRequest::Decide(Decision::Commit));
+                let reply = if cx.is_self(node) {
+                    cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
+                } else {
+                    let message = Message::Paxos { request, transaction: self.id, step, members: None };
+                    (!cx.shell.send(node, &message)).then_some(Content::Lost)
+                };
+                if let Some(content) = reply {
+                    self.count(cx, &Response { from: node, round: DECIDING, content });
+                }
+            }
+            Some(Participant::Rejected) => self.send_rows(cx, node, true),
+            _ => {}
+        }
+    }
+
+    /// Sends `node` the rows of the keys that it is a participant for, or of those that it is only a contact for.
+    fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
+        let request = cx.op.request(REPAIRING);
+        for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
+            let place = target.replicas.index_of(node);
+            let Some(index) = place.filter(|_| target.place_of(node).is_some() == is_participant) else {
+                continue;
+            };
+            let (key, mut sent) = (part.key(), 0);
+            let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
+            if cx.is_self(node) {
+                part.rows.each_row(key, |row| {
+                    cx.shell.apply(Ticket::Op(request), row);
+                    sent += 1;
+                });
+            } else if cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
+                sent = 1;
+            } else {
+                target.written.fail(index);
+                continue;
+            }
+            *self.repairs.entry(node).or_default() += sent;
+            if target.replicas.is_stand_in(index) {
+                cx.keep_hint(node, target.replicas.owner(index), part.rows.newest_version());
+            }
+        }
+    }
+
+    /// `node` has stored rows that it was sent, or has not. The quorums are checked only after its last reply: doing so for each would
+    /// take time quadratic in the number of keys.
+    pub(super) fn repaired(&mut self, cx: &mut Context<'_>, node: NodeId, content: &Content) -> Action {
+        let is_stored = matches!(content, Content::Applied | Content::Overtaken { .. });
+        let Some(outstanding) = self.repairs.get_mut(&node) else { return Action::Wait };
+        *outstanding -= 1;
+        if is_stored && *outstanding > 0 {
+            return Action::Wait;
+        }
+        self.repairs.remove(&node);
+        let has_rejected = self.participants.get(&node) == Some(&Participant::Rejected);
+        self.each_place(node, |target, index| {
+            match (target.place_of(node).is_none() || has_rejected, is_stored) {
+                (true, true) if !target.written.has_failed(index) => target.written.ack(index),
+                (true, _) => target.written.fail(index),
+                (false, _) => {}
+            }
+        });
+        self.advance(cx)
+    }
+
+    /// Repeats the decision where it was not taken, and gives up on participants that are slow to prepare.
+    pub(super) fn hurry(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
+        let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
+        for (node, participant) in self.participants.clone() {
+            match participant {
+                Participant::Preparing if is_late => {
+                    cx.shell.send(
+                        node,
+                        &Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id },
+                    );
+                    self.participants.insert(node, Participant::Rejected);
+                }
+                Participant::Prepared => {}
+                _ => continue,
+            }
+            self.deliver(cx, node);
+        }
+    }
+
+    pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
+        let here = cx.env.config.node;
+        let is_busy = |participant: &Participant| {
+            !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
+        };
+        if self.repairs.contains_key(&here) || self.participants.get(&here).is_some_and(is_busy) {
+            return Action::Wait;
+        }
+        self.locks.give_back(cx.shell);
+        if self.is_finished {
+            let is_settled = self.repairs.is_empty() && !self.participants.values().any(is_busy);
+            return if is_settled { Action::Forget } else { Action::Wait };
+        }
+        if self.writes().any(|(_, target)| target.written.verdict() == Verdict::Lost) {
+            return self.time_out();
+        }
+        if self.writes().all(|(_, target)| target.written.verdict() == Verdict::Met) {
+            return Action::Finish(Outcome::Committed);
+        }
+        Action::Wait
+    }
+
+    /// Leaves hints for the replicas that may lack rows, and has the records deleted unless a counted participant may still need them.
+    pub(super) fn wind_up(&self, cx: &mut Context<'_>) {
+        self.leave_hints(cx);
+        let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);
+        if self.members.is_some() && self.counted.iter().all(has_applied) {
+            let here = cx.env.config.node;
+            let others = self.participants.keys().copied().filter(|node| *node != here && has_applied(node));
+            cx.forget_transaction(self.id, others.chain([here]));
+        }
+    }
+
+    /// Has a node that has the rows of a key keep a hint for each replica that may not.
+    fn leave_hints(&self, cx: &mut Context<'_>) {
+        let here = cx.env.config.node;
+        for (part, Target { replicas, written, .. }) in self.writes() {
+            if written.acked() == 0 || !replicas.has_absent() && written.is_unanimous() {
+                continue;
+            }
+            let is_here = replicas.index_of(here).is_some_and(|index| written.has_acked(index));
+            let missed = part.rows.newest_version();
+            let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, part.key());
+            for index in 0..replicas.len() {
+                let is_covered = written.has_acked(index) || is_here && replicas.is_absent(index);
+                let holders =
+                    replicas.iter().filter(|&(index, _)| written.has_acked(index)).map(|(_, node)| node);
+                let mut holders = is_here.then_some(here).into_iter().chain(holders);
+                if !is_covered && !holders.any(|holder| cx.keep_hint(holder, replicas.owner(index), missed)) {
+                    cx.shell.drop_hint(part.key(), missed);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! The coordinator's way to the decision: prepare, and ballot zero of Paxos.
+
+use std::sync::Arc;
+
+use super::{CommitOp, DECIDING, PREPARING, Participant, Phase, Target, VOTING};
+use crate::coordinator::context::Context;
+use crate::coordinator::operation::{Action, Content, Response};
+use crate::coordinator::transaction::participant::Requester;
+use crate::coordinator::transaction::table::{Entry, HeldIntent};
+use crate::level::{Consistency, Verdict};
+use crate::message::{Message, Reason};
+use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
+use crate::ring::bit;
+use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
+use crate::transaction::{Intent, Members, Part};
+
+impl CommitOp {
+    /// Asks the participants to prepare.
+    pub(super) fn prepare(&mut self, cx: &mut Context<'_>) -> Action {
+        if !self.is_fresh && self.may_have_missed_rows(cx) {
+            return self.retry_fresh(cx);
+        }
+        self.phase = Phase::Preparing;
+        for Target { replicas, participants, .. } in &self.targets {
+            let nodes = replicas.iter().filter(|(index, _)| participants & bit(*index) != 0);
+            self.participants.extend(nodes.map(|(_, node)| (node, Participant::Preparing)));
+        }
+        self.members = self.choose_members(cx);
+        let (started_at, quorums, members) = (self.rank.hlc, self.levels.quorums, self.members.clone());
+        let header = Intent { id: self.id, started_at, quorums, members, parts: Vec::new() };
+        let (here, request) = (cx.env.config.node, cx.op.request(PREPARING));
+        let bytes: usize = self.writes().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
+        self.register(cx, &header, bytes);
+        // Participants of all keys share one encoding.
+        let mut whole = None;
+        for node in Vec::from_iter(self.participants.keys().copied()) {
+            let reply = if node == here {
+                Some(if self.is_abstaining { Content::Refused(Reason::Storage) } else { Content::Prepared })
+            } else {
+                let has_all = self.targets.iter().all(|target| target.place_of(node).is_some());
+                let some = (!has_all).then(|| header.encode_with(self.parts_of(node)));
+                let bytes = some
+                    .as_ref()
+                    .unwrap_or_else(|| whole.get_or_insert_with(|| header.encode_with(self.parts.iter())));
+                (!cx.send(node, &Message::Prepare { request, bytes }))
+                    .then_some(Content::Refused(Reason::Overloaded))
+            };
+            if let Some(content) = reply {
+                self.count(cx, &Response { from: node, round: PREPARING, content });
+            }
+        }
+        if self.participants.keys().any(|&node| node != here) {
+            cx.poll_soon();
+        }
+        self.advance(cx)
+    }
+
+    /// Whether a majority that validates the keys may know less than a read at the read level.
+    fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
+        let read = self.levels.read;
+        self.parts.iter().zip(&self.targets).any(|(part, target)| {
+            let mut replicas = target.replicas;
+            cx.env.add_keepers(&mut replicas, part.key(), self.levels.quorums);
+            read > Consistency::Quorum
+                || read > Consistency::One && !part.is_validated
+                || replicas.has_stale()
+        })
+    }
+
+    fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &Part> {
+        let parts = self.parts.iter().zip(&self.targets);
+        parts.filter(move |(_, target)| target.place_of(node).is_some()).map(|(part, _)| part)
+    }
+
+    /// The acceptors are the replicas of one key: if possible of one that this node has, since its vote saves a round.
+    fn choose_members(&self, cx: &Context<'_>) -> Option<Members> {
+        let here = cx.env.config.node;
+        self.writes().find(|(_, target)| target.participants != 0)?;
+        let candidates = self.parts.iter().zip(&self.targets).filter(|(_, target)| target.participants != 0);
+        let (part, target) =
+            candidates.min_by_key(|(part, target)| (!part.is_validated, target.place_of(here).is_none()))?;
+        let replicas = target.replicas.owners_only();
+        let acceptors: Vec<NodeId> = if part.is_validated {
+            (0..replicas.len()).map(|index| replicas.owner(index)).collect()
+        } else {
+            replicas
+                .iter()
+                .filter(|(index, _)| target.participants & bit(*index) != 0)
+                .map(|(_, node)| node)
+                .collect()
+        };
+        let mut nodes: Vec<NodeId> =
+            self.participants.keys().chain(&acceptors).copied().chain([here]).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        Some(Members { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
+    }
+
+    /// Enters the transaction in this node's table, before any other node can know of it. The entry takes over the locks.
+    fn register(&mut self, cx: &mut Context<'_>, header: &Intent, bytes: usize) {
+        let Some(members) = self.members.clone() else { return };
+        let here = cx.env.config.node;
+        let parts: Vec<Part> = self.parts_of(here).filter(|_| !self.is_abstaining).cloned().collect();
+        let is_one_batch = members.nodes == [here] && !parts.iter().any(|part| cx.env.is_long(part));
+        let unlogged = (!parts.is_empty() && !is_one_batch).then(|| header.encode_with(parts.iter()));
+        let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged };
+        let mut entry = Entry::new(members, Some(intent), cx.env.timing(cx.now.mono, bytes));
+        entry.outcome = Some(Arc::clone(&self.learned));
+        self.allowed_until = cx.now.mono + 2 * cx.env.time_to_write(bytes);
+        assert!(cx.env.register(cx.now.mono, self.id, entry).is_none(), "transaction ids are unique");
+    }
+
+    /// Counts a reply to a prepare, a vote or a decision, or the loss of a node.
+    pub(super) fn count(&mut self, cx: &mut Context<'_>, response: &Response) {
+        let (node, content) = (response.from, &response.content);
+        if matches!(content, Content::Lost) {
+            self.repairs.remove(&node);
+            self.each_place(node, |target, index| target.written.fail(index));
+        }
+        let Some(&present) = self.participants.get(&node) else { return };
+        let next = match (present, response.round, content) {
+            (Participant::Applied | Participant::Rejected, ..) => return,
+            (_, _, Content::Lost) => Participant::Lost,
+            (Participant::Preparing, PREPARING, Content::Prepared) => Participant::Prepared,
+            (Participant::Preparing, PREPARING, _) => Participant::Rejected,
+            (Participant::Voting, VOTING, Content::Voted(PaxosReply::Decided(Decision::Commit)))
+            | (Participant::Applying, DECIDING, Content::Voted(PaxosReply::Decided(Decision::Commit))) => {
+                Participant::Applied
+            }
+            (Participant::Voting, VOTING, _) => Participant::Prepared,
+            // It is writing for a recovery. The decision is sent again at the next poll.
+            (Participant::Applying, DECIDING, Content::Refused(Reason::Busy)) => {
+                self.participants.insert(node, Participant::Prepared);
+                return;
+            }
+            (Participant::Applying, DECIDING, _) => Participant::Rejected,
+            _ => return,
+        };
+        self.participants.insert(node, next);
+        let is_in_doubt = matches!(content, Content::Refused(Reason::InDoubt));
+        for target in &mut self.targets {
+            let Some(index) = target.place_of(node) else { continue };
+            match next {
+                Participant::Prepared => target.prepared.ack(index),
+                Participant::Applied => target.written.ack(index),
+                _ => target.prepared.fail(index),
+            }
+            target.in_doubt |= if is_in_doubt { bit(index) } else { 0 };
+        }
+        if present == Participant::Voting {
+            self.count_vote(node, if let Content::Voted(reply) = content { Some(*reply) } else { None });
+        }
+        if matches!(self.phase, Phase::Applying(_)) {
+            self.deliver(cx, node);
+        }
+    }
+
+    pub(super) fn each_place(&mut self, node: NodeId, mut visit: impl FnMut(&mut Target, usize)) {
+        for target in &mut self.targets {
+            if let Some(index) = target.replicas.index_of(node) {
+                visit(target, index);
+            }
+        }
+    }
+
+    fn count_vote(&mut self, node: NodeId, reply: Option<PaxosReply>) {
+        let index =
+            self.members.iter().flat_map(|members| &members.acceptors).position(|&acceptor| acceptor == node);
+        if let (Phase::Proposing(proposer), Some(index)) = (&mut self.phase, index) {
+            proposer.on_reply(index, reply);
+        }
+    }
+
+    /// Stops waiting for nodes that have fallen silent: a retry or a recovery can do without them. Their replies still count.
+    pub(super) fn skip_silent(&mut self, cx: &Context<'_>) {
+        let is_silent = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
+        for (node, participant) in
+            Vec::from_iter(self.participants.clone()).into_iter().filter(|(node, _)| is_silent(*node))
+        {
+            match participant {
+                Participant::Preparing => self.each_place(node, |target, index| target.prepared.fail(index)),
+                Participant::Voting => self.count_vote(node, None),
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn advance_preparing(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.targets.iter().any(|target| {
+            !target.prepared.anew().is_met_with(target.participants & !target.in_doubt)
+                && target.in_doubt != 0
+        }) {
+            return Action::fail(Failure::InDoubt);
+        }
+        if self.targets.iter().any(|target| target.prepared.verdict() == Verdict::Lost)
+            || self.learned.get().is_some()
+        {
+            return self.retry_fresh(cx);
+        }
+        if self.targets.iter().any(|target| target.prepared.verdict() == Verdict::Pending) {
+            return Action::Wait;
+        }
+        if self.writes().next().is_none() {
+            return Action::Finish(Outcome::Committed);
+        }
+        let Some(members) = &self.members else { return self.committed(cx) };
+        let here = cx.env.config.node;
+        self.phase = Phase::Persisting;
+        if !members.acceptors.contains(&here) && self.participants.get(&here) != Some(&Participant::Prepared)
+        {
+            return self.propose(cx, None);
+        }
+        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [here] };
+        match cx.env.vote(
+            cx.shell,
+            cx.now.mono,
+            (self.id, None),
+            step,
+            Requester::Local(cx.op.request(VOTING)),
+        ) {
+            Some(content) => self.persisted(cx, &content),
+            None => Action::Wait,
+        }
+    }
+
+    /// This node has persisted its intent and its vote, or has not.
+    pub(super) fn persisted(&mut self, cx: &mut Context<'_>, content: &Content) -> Action {
+        match (content, self.learned.get()) {
+            (Content::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
+                let (from, content) =
+                    (cx.env.config.node, Content::Voted(PaxosReply::Decided(Decision::Commit)));
+                self.participants.entry(from).and_modify(|own| *own = Participant::Voting);
+                self.count(cx, &Response { from, round: VOTING, content });
+                self.committed(cx)
+            }
+            (_, Some(Decision::Commit)) => self.committed(cx),
+            (Content::Voted(reply @ (PaxosReply::Accepted(_) | PaxosReply::Abstained)), None) => {
+                self.propose(cx, Some(*reply))
+            }
+            // After a failed write the vote may be on the disk or not.
+            (Content::Refused(Reason::Storage), _) => self.time_out(),
+            (Content::Refused(Reason::DiskFull { .. }), _) => {
+                self.phase = Phase::Preparing;
+                Action::fail(Failure::DiskFull { needed: 1, taking: 0 })
+            }
+            // A recovery has come first, and this node has not voted.
+            _ => self.retry_fresh(cx),
+        }
+    }
+
+    /// Asks the acceptors that have prepared to vote. One that prepares later is not asked: by then the transaction may have been
+    /// aborted and forgotten.
+    fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
+        if self.learned.get().is_some() {
+            return self.retry_fresh(cx);
+        }
+        let acceptors =
+            &self.members.as_ref().expect("only a transaction with members is proposed").acceptors;
+        let (here, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
+        if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == here) {
+            proposer.on_reply(index, own_vote);
+        }
+        let prepared =
+            self.participants.iter().filter(|(_, participant)| **participant == Participant::Prepared);
+        self.counted = prepared.map(|(node, _)| *node).collect();
+        let (request, step) =
+            (cx.op.request(VOTING), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
+        let message = Message::Paxos { request, transaction: self.id, step, members: None };
+        for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != here) {
+            if self.counted.contains(&node) && cx.send(node, &message) {
+                self.participants.insert(node, Participant::Voting);
+            } else {
+                proposer.on_reply(index, None);
+            }
+        }
+        self.phase = Phase::Proposing(proposer);
+        self.advance(cx)
+    }
+
+    pub(super) fn advance_proposing(&mut self, cx: &mut Context<'_>) -> Action {
+        let Phase::Proposing(proposer) = &mut self.phase else { unreachable!("it is proposing") };
+        // What this node has acknowledged comes first: afterwards the records may be deleted, and other nodes presume an abort.
+        match self.learned.get().map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision)) {
+            NextStep::Decided(Decision::Commit) => self.committed(cx),
+            // Records are deleted without the acknowledgement of a node that is outside the ring.
+            NextStep::Decided(Decision::Abort) if !cx.env.ring.contains(cx.env.config.node) => {
+                self.time_out()
+            }
+            NextStep::Decided(Decision::Abort) => self.retry_fresh(cx),
+            NextStep::Failed => {
+                cx.env.expedite(cx.now.mono, self.id);
+                Action::Wait
+            }
+            NextStep::Pending => Action::Wait,
+            NextStep::Propose { .. } => unreachable!("ballot zero has no first phase"),
+        }
+    }
+
+    /// The transaction will not commit: all intents are discarded, and all locks released.
+    pub(super) fn cancel(&mut self, cx: &mut Context<'_>) {
+        assert_ne!(self.learned.get(), Some(&Decision::Commit), "a committed transaction is not cancelled");
+        let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
+        let is_durable = self.members.take().is_some();
+        for (node, participant) in std::mem::take(&mut self.participants) {
+            let holds_something =
+                participant == Participant::Preparing || is_durable && participant != Participant::Rejected;
+            if holds_something && !cx.is_self(node) {
+                cx.shell.send(node, &message);
+            }
+        }
+        if is_durable {
+            cx.env.cancel(cx.shell, cx.now.mono, self.id);
+        }
+        self.locks.give_back(cx.shell);
+    }
+}

@@ -1,0 +1,114 @@
+//! The layout of the [transaction log](gyre_storage::Store::transaction_log).
+//!
+//! ```text
+//! key   = hlc u64 | coordinator u64 | index u32        big-endian
+//! value = record | members                             at index 0
+//!         a chunk of the encoded intent                from index 1 on
+//! ```
+//!
+//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. Chunks may be written separately. An intent that lacks
+//! one was never acknowledged, and is ignored.
+
+use std::collections::BTreeMap;
+
+use gyre_storage::{Hlc, Version};
+
+use super::key_locks::KeyLocks;
+use super::table::{Entry, HeldIntent, Timing, TransactionTable};
+use crate::transaction::paxos::TransactionRecord;
+use crate::transaction::{Intent, Members, TransactionId};
+use crate::wire::{Malformed, Reader};
+
+/// No single write of the log keeps the other writers of the store waiting for long.
+const CHUNK_BYTES: usize = 1 << 20;
+
+pub(super) type LogKey = [u8; 20];
+
+fn key(id: TransactionId, index: u32) -> LogKey {
+    let mut key = [0; 20];
+    let (transaction, rest) = key.split_at_mut(16);
+    transaction.copy_from_slice(&(u128::from(id.0.hlc.0) << 64 | u128::from(id.0.node)).to_be_bytes());
+    rest.copy_from_slice(&index.to_be_bytes());
+    key
+}
+
+pub(super) fn record_key(id: TransactionId) -> LogKey {
+    key(id, 0)
+}
+
+pub(super) fn record_value(record: &TransactionRecord, members: &Members) -> Vec<u8> {
+    let mut value = Vec::with_capacity(128);
+    record.put(&mut value);
+    members.put(&mut value);
+    value
+}
+
+/// The keys of the first `count` chunks of an intent.
+pub(super) fn chunk_keys(id: TransactionId, count: u32) -> impl Iterator<Item = LogKey> {
+    (1..=count).map(move |index| key(id, index))
+}
+
+/// The log entries of an encoded intent.
+pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (LogKey, &[u8])> {
+    let full = intent.chunks_exact(CHUNK_BYTES);
+    let last = full.remainder();
+    chunk_keys(id, u32::MAX).zip(full.chain([last]))
+}
+
+/// The log entries of one transaction.
+#[derive(Default)]
+struct Logged {
+    record: Option<Vec<u8>>,
+    intent: Vec<u8>,
+    chunks: u32,
+    last_index: u32,
+    has_last_chunk: bool,
+}
+
+impl TransactionTable {
+    /// The table that a node had when it stopped. Its intents block their keys at once;
+    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) resolves them.
+    ///
+    /// # Errors
+    /// `log` has an entry that this program did not write.
+    pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
+        let mut transactions = BTreeMap::<TransactionId, Logged>::new();
+        for (key, value) in log {
+            let mut key = Reader::new(&key);
+            let (hlc, node) = (Hlc(u64::from_be_bytes(key.array()?)), u64::from_be_bytes(key.array()?));
+            let logged = transactions.entry(TransactionId(Version { hlc, node })).or_default();
+            logged.last_index = u32::from_be_bytes(key.array()?);
+            if logged.last_index == 0 {
+                logged.record = Some(value);
+            } else {
+                (logged.chunks, logged.has_last_chunk) = (logged.chunks + 1, value.len() < CHUNK_BYTES);
+                logged.intent.extend(value);
+            }
+        }
+        let table = TransactionTable::default();
+        for (id, logged) in transactions {
+            table.insert(&mut table.lock(), id, logged.into_entry()?);
+        }
+        Ok(table)
+    }
+}
+
+impl Logged {
+    fn into_entry(self) -> Result<Entry, Malformed> {
+        // Without a record or a whole intent, the entry has no members. It is dropped at the first check, with its chunks.
+        let members = Members { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
+        let mut entry = Entry::new(members, None, Timing::default());
+        entry.logged_chunks = self.last_index;
+        if self.has_last_chunk && self.chunks == self.last_index {
+            let Intent { members, parts, .. } = Intent::decode(&self.intent)?;
+            entry.members = members.ok_or(Malformed)?;
+            entry.intent = Some(HeldIntent { parts, locks: KeyLocks::default(), unlogged: None });
+        }
+        if let Some(value) = self.record {
+            let mut value = Reader::new(&value);
+            (entry.record, entry.members) =
+                (TransactionRecord::read(&mut value)?, Members::read(&mut value)?);
+        }
+        Ok(entry)
+    }
+}

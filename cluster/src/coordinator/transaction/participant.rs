@@ -1,0 +1,374 @@
+//! What a node does for a transaction that it has an entry of: it persists the intent and its votes, and applies or discards the intent
+//! once it learns the decision. A reply leaves only when everything that it stands for is in the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gyre_storage::repeated_name_bytes;
+
+use super::log;
+use super::table::{Entry, HeldIntent, State, Timing};
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Environment;
+use crate::coordinator::operation::Content;
+use crate::coordinator::shell::{LinkId, Shell, Ticket};
+use crate::message::{Message, Reason, RequestId};
+use crate::time::{MonoMicros, Now};
+use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
+use crate::transaction::{Members, Part, TransactionId};
+
+/// A transaction gets one more millisecond for so many bytes of its intent.
+const BYTES_PER_MS: usize = 5_000;
+
+/// Who waits for a reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Requester {
+    Peer {
+        link: LinkId,
+        request: RequestId,
+    },
+    /// An operation of this worker.
+    Local(RequestId),
+}
+
+/// What an entry is writing to the store.
+#[derive(Debug)]
+pub(super) struct PendingWrite {
+    record: TransactionRecord,
+    requester: Requester,
+    /// `None`: the request was a prepare.
+    reply: Option<PaxosReply>,
+    /// The steps that are in the store's hands, and how many results of them are outstanding.
+    steps: Steps,
+    outstanding: usize,
+    failure: Option<Reason>,
+    /// The coordinator has [cancelled](Environment::cancel) the intent meanwhile.
+    is_cancelled: bool,
+}
+
+/// What a write consists of, in the order in which it must reach the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Steps {
+    logs_intent: bool,
+    logs_record: bool,
+    applies_rows: bool,
+}
+
+impl Environment {
+    /// The extra time that a transaction gets for an intent of `bytes` bytes.
+    pub(super) fn time_to_write(&self, bytes: usize) -> Duration {
+        Duration::from_millis((bytes / BYTES_PER_MS) as u64)
+    }
+
+    /// The timing of an entry that is made `now`. Recovery has a moment before operations on the keys begin to fail.
+    pub(super) fn timing(&self, now: MonoMicros, bytes: usize) -> Timing {
+        let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
+        Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
+    }
+
+    /// Adds `entry` to the table. Returns it if the transaction has one already.
+    pub(super) fn register(&mut self, now: MonoMicros, id: TransactionId, entry: Entry) -> Option<Entry> {
+        self.schedule_check(now);
+        let mut state = self.config.transactions.lock();
+        if state.entries.contains_key(&id) {
+            return Some(entry);
+        }
+        self.config.transactions.insert(&mut state, id, entry);
+        None
+    }
+
+    /// Persists the intent of the entry that was just [registered](Environment::register), and then tells `requester`.
+    pub(super) fn log_intent(
+        &mut self,
+        shell: &mut dyn Shell,
+        id: TransactionId,
+        requester: Requester,
+    ) -> Option<Content> {
+        self.write(shell, id, requester, |entry| (entry.record, None))
+    }
+
+    /// Handles a Paxos request. `members` are needed if it [creates a record](PaxosRequest::creates_record).
+    ///
+    /// Returns the reply, or `None` if `requester` receives it when the write has completed.
+    pub(super) fn vote(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: MonoMicros,
+        (id, members): (TransactionId, Option<&Members>),
+        request: PaxosRequest,
+        requester: Requester,
+    ) -> Option<Content> {
+        if let Some(members) = members.filter(|_| request.creates_record()) {
+            self.register(now, id, Entry::new(members.clone(), None, self.timing(now, 0)));
+        }
+        let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
+        let is_intact = slot.is_none_or(|slot| shell.is_complete(slot));
+        self.write(shell, id, requester, |entry| {
+            if let PaxosRequest::Promise(ballot) = request {
+                entry.timing.yield_to(ballot, now);
+            }
+            let mut record = entry.record;
+            let reply = record.handle(request, entry.intent.is_some(), is_intact);
+            (record, Some(reply))
+        })
+    }
+
+    /// Brings the store up to the record that `handle` makes of the entry.
+    fn write(
+        &mut self,
+        shell: &mut dyn Shell,
+        id: TransactionId,
+        requester: Requester,
+        handle: impl FnOnce(&mut Entry) -> (TransactionRecord, Option<PaxosReply>),
+    ) -> Option<Content> {
+        let table = Arc::clone(&self.config.transactions);
+        let mut state = table.lock();
+        let Some(entry) = state.entries.get_mut(&id) else {
+            return Some(Content::Voted(PaxosReply::Rejected(Ballot::ZERO)));
+        };
+        if entry.write.is_some() {
+            return Some(Content::Refused(Reason::Busy));
+        }
+        let (record, reply) = handle(entry);
+        let (steps, failure, is_cancelled) = (Steps::default(), None, false);
+        entry.write =
+            Some(PendingWrite { record, requester, reply, steps, outstanding: 0, failure, is_cancelled });
+        self.continue_write(shell, &mut state, id).map(|(_, content)| content)
+    }
+
+    /// Starts the next steps of the entry's write. If none is left, ends the write and returns its reply.
+    fn continue_write(
+        &mut self,
+        shell: &mut dyn Shell,
+        state: &mut State,
+        id: TransactionId,
+    ) -> Option<(Requester, Content)> {
+        let entry = state.entries.get_mut(&id).expect("an entry stays while it is written");
+        let mut write = entry.write.take().expect("a write is under way");
+        let has_applied = write.failure.is_none() && write.steps.applies_rows;
+        if write.failure.is_none() {
+            entry.note_written(&write);
+            write.steps = if has_applied { Steps::default() } else { self.next_steps(entry, &write.record) };
+            write.outstanding = self.start_steps(shell, id, entry, &write);
+            if write.outstanding > 0 {
+                entry.write = Some(write);
+                return None;
+            }
+        }
+        let is_resolved = match entry.record.decision {
+            _ if has_applied => true,
+            Some(Decision::Commit) => write.failure.is_none(),
+            Some(Decision::Abort) => true,
+            None => write.is_cancelled || write.reply.is_none() && write.failure.is_some(),
+        };
+        if is_resolved {
+            self.release(shell, state, id);
+        }
+        let content = match (write.failure, write.reply) {
+            (Some(reason), _) => Content::Refused(reason),
+            (None, Some(reply)) => Content::Voted(reply),
+            (None, None) if is_resolved => Content::Refused(Reason::Busy),
+            (None, None) => Content::Prepared,
+        };
+        Some((write.requester, content))
+    }
+
+    /// What is to be written next, so that the entry has `record`.
+    ///
+    /// A batch is atomic, so all steps usually go into one. Long values are not stored with the batch: they wait for the step before.
+    fn next_steps(&self, entry: &Entry, record: &TransactionRecord) -> Steps {
+        let logs_record = *record != entry.record;
+        let Some(intent) = entry.intent.as_ref().filter(|_| record.decision != Some(Decision::Abort)) else {
+            return Steps { logs_record, ..Steps::default() };
+        };
+        let (logs_intent, applies_rows) =
+            (intent.unlogged.is_some(), record.decision == Some(Decision::Commit));
+        let is_long = intent.unlogged.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
+            || applies_rows && intent.parts.iter().any(|part| self.is_long(part));
+        match is_long {
+            true if logs_intent => Steps { logs_intent, ..Steps::default() },
+            true if logs_record => Steps { logs_record, ..Steps::default() },
+            // No other node will ask for the decision.
+            false if applies_rows && entry.members.nodes == [self.config.node] => {
+                Steps { applies_rows, ..Steps::default() }
+            }
+            _ => Steps { logs_intent, logs_record, applies_rows },
+        }
+    }
+
+    pub(super) fn is_long(&self, part: &Part) -> bool {
+        let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
+        let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
+        part.rows.bytes() + elements.map_or(0, |all| name_bytes(all.rows().count()))
+            >= self.config.large_bytes
+    }
+
+    /// Hands the steps of `write` to the store. Returns how many results will follow.
+    fn start_steps(
+        &mut self,
+        shell: &mut dyn Shell,
+        id: TransactionId,
+        entry: &mut Entry,
+        write: &PendingWrite,
+    ) -> usize {
+        let (ticket, steps, mut results) = (Ticket::Transaction(id), write.steps, 0);
+        if steps == Steps::default() {
+            return 0;
+        }
+        self.delete_obsolete(shell);
+        if let Some(HeldIntent { unlogged: Some(bytes), .. }) =
+            entry.intent.as_ref().filter(|_| steps.logs_intent)
+        {
+            entry.logged_chunks = 0;
+            for (key, chunk) in log::chunks(id, bytes) {
+                shell.log(ticket, &key, Some(chunk));
+                (entry.logged_chunks, results) = (entry.logged_chunks + 1, results + 1);
+            }
+        }
+        if steps.logs_record {
+            shell.log(ticket, &log::record_key(id), Some(&log::record_value(&write.record, &entry.members)));
+            results += 1;
+        }
+        let parts = entry.intent.iter().filter(|_| steps.applies_rows).flat_map(|intent| &intent.parts);
+        for part in parts.filter(|part| part.writes()) {
+            part.rows.each_row(part.key(), |row| {
+                shell.apply(ticket, row);
+                results += 1;
+            });
+            // The coordinator sees to the other replicas. If it has failed, or this node is a fallback, hints do.
+            let (here, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
+            if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&here) {
+                for &replica in replicas.iter().filter(|&&replica| replica != here) {
+                    shell.hint(replica, part.key(), part.rows.newest_version());
+                }
+            }
+        }
+        results
+    }
+
+    /// Drops the intent of `id`, and the entry too unless it has a record.
+    fn release(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
+        if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
+            intent.locks.give_back(shell);
+        }
+        let Some(entry) = state.entries.get_mut(&id) else { return };
+        self.housekeeping.obsolete.extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunks)));
+        if entry.record == TransactionRecord::default() {
+            state.entries.remove(&id);
+        }
+    }
+
+    /// Discards the intent of a transaction that will not commit, or has committed without counting this node. Votes are kept.
+    pub(super) fn cancel(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
+        self.schedule_check(now);
+        let table = Arc::clone(&self.config.transactions);
+        let mut state = table.lock();
+        match state.entries.get_mut(&id) {
+            Some(Entry { write: Some(write), .. }) => write.is_cancelled = true,
+            Some(_) => self.release(shell, &mut state, id),
+            None => {}
+        }
+    }
+
+    /// Deletes the record of a transaction whose decision no node needs any more.
+    pub(super) fn forget(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
+        self.schedule_check(now);
+        let table = Arc::clone(&self.config.transactions);
+        let mut state = table.lock();
+        // An entry that is kept here is recovered later, which ends with another request to forget it.
+        let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
+        if std::mem::take(&mut entry.record) != TransactionRecord::default() {
+            self.housekeeping.obsolete.push(log::record_key(id));
+        }
+        self.release(shell, &mut state, id);
+    }
+
+    pub(super) fn delete_obsolete(&mut self, shell: &mut dyn Shell) {
+        self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::Nobody, &key, None));
+    }
+}
+
+impl Entry {
+    /// The steps of `write` are in the store.
+    fn note_written(&mut self, write: &PendingWrite) {
+        if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
+            intent.unlogged = None;
+        }
+        if write.steps.logs_record {
+            debug_assert!(write.record.promised >= self.record.promised, "promises only rise");
+            debug_assert!(self.record.decision.is_none(), "a decision is final");
+            self.record = write.record;
+        }
+        let is_decided = write.steps.logs_record || write.steps.applies_rows;
+        if let (Some(outcome), Some(decision), true) = (&self.outcome, write.record.decision, is_decided) {
+            let learned = *outcome.get_or_init(|| decision);
+            assert_eq!(learned, decision, "a transaction has one outcome");
+        }
+    }
+}
+
+impl Coordinator {
+    /// Serves a [`Message::Paxos`].
+    pub(in crate::coordinator) fn serve_paxos(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        transaction: (TransactionId, Option<&Members>),
+        step: PaxosRequest,
+        requester: Requester,
+    ) {
+        if let Some(content) = self.env.vote(shell, now.mono, transaction, step, requester) {
+            self.reply(shell, now, requester, content);
+        }
+    }
+
+    /// Serves a [`Message::Forget`].
+    pub(in crate::coordinator) fn serve_forget(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        id: TransactionId,
+    ) {
+        self.env.forget(shell, now.mono, id);
+    }
+
+    /// One result of the write of transaction `id` has come from the store.
+    pub(in crate::coordinator) fn transaction_written(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        id: TransactionId,
+        failure: Option<Reason>,
+    ) {
+        let table = Arc::clone(&self.env.config.transactions);
+        let mut state = table.lock();
+        let write = state.entries.get_mut(&id).and_then(|entry| entry.write.as_mut());
+        let write = write.expect("an entry stays while it is written");
+        (write.outstanding, write.failure) = (write.outstanding - 1, write.failure.or(failure));
+        let ended =
+            if write.outstanding == 0 { self.env.continue_write(shell, &mut state, id) } else { None };
+        drop(state);
+        if let Some((requester, content)) = ended {
+            self.env.schedule_check(now.mono);
+            self.reply(shell, now, requester, content);
+            self.resume_reads(shell, now);
+        }
+    }
+
+    fn reply(&mut self, shell: &mut dyn Shell, now: Now, requester: Requester, content: Content) {
+        match requester {
+            Requester::Local(request) => self.deliver(shell, now, self.env.config.node, request, content),
+            Requester::Peer { link, request } => shell.respond(link, &reply_message(request, &content)),
+        }
+    }
+}
+
+/// The message for what [`Environment::vote`] or [`Environment::log_intent`] has answered.
+pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'static> {
+    match *content {
+        Content::Prepared => Message::Prepared { request },
+        Content::Voted(reply) => Message::Voted { request, reply },
+        Content::Refused(reason) => Message::Failed { request, reason },
+        ref other => unreachable!("a participant does not reply {other:?}"),
+    }
+}

@@ -1,0 +1,208 @@
+//! Phase one at a participant: lock the keys, validate what the transaction has read, and persist the intent.
+//!
+//! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts with an older one.
+
+use gyre_storage::{Extent, Version};
+
+use super::key_locks::KeyLocks;
+use super::participant::{Requester, reply_message};
+use super::table::{Entry, HeldIntent};
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Context;
+use crate::coordinator::kept::NO_KEY;
+use crate::coordinator::locks::{Lock, Waits};
+use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::shell::{LinkId, Shell, Ticket};
+use crate::level::Quorums;
+use crate::message::{Message, Reason, RequestId};
+use crate::node::NodeId;
+use crate::time::Now;
+use crate::transaction::{Intent, Part, TransactionId};
+
+/// The round in which this node's records are read.
+pub(super) const VALIDATING: u8 = 1;
+
+/// How a key compares with what a transaction has read of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Validation {
+    Unchanged,
+    Changed,
+    /// This node cannot tell.
+    Failed(Reason),
+}
+
+/// Validates `part`, whose key is locked. `None`: the record comes from the disk, for [`validate_response`].
+///
+/// From now on, a blind write with an older version than the part's rows is told to use a newer one.
+pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> Option<Validation> {
+    let (key, table) = (part.key(), &cx.env.config.transactions);
+    if let Some(reason) =
+        table.conflict(key.hash64(), part.writes(), quorums, cx.now.mono).filter(|_| part.is_validated)
+    {
+        return Some(Validation::Failed(reason));
+    }
+    if part.writes() && !cx.shell.begin_change(key, part.rows.newest_version()) {
+        return Some(Validation::Changed);
+    }
+    // Not `Extent::Ready`: a large collection that the row cache does not keep would fail every validation.
+    let record = cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.to(Extent::Whole))?;
+    Some(validate_response(part, &Content::Versions(record)))
+}
+
+pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
+    match content {
+        Content::Found(record) | Content::Versions(record) if part.matches(record) => Validation::Unchanged,
+        Content::Refused(reason) => Validation::Failed(*reason),
+        _ => Validation::Changed,
+    }
+}
+
+impl Coordinator {
+    /// Serves a [`Message::Prepare`] of `coordinator`.
+    pub(in crate::coordinator) fn serve_prepare(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        coordinator: NodeId,
+        (link, request): (LinkId, RequestId),
+        bytes: &[u8],
+    ) {
+        let intent = Intent::decode(bytes).ok().filter(|intent| intent.id.coordinator() == coordinator);
+        let Some(intent) = intent.filter(|_| self.overload().is_none()) else {
+            return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
+        };
+        let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.is_validated));
+        let encoded = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
+        let prepare = PrepareOp { link, request, intent, encoded, locks, validated: None };
+        self.begin(
+            shell,
+            now,
+            Origin::Peer { link, request },
+            NO_KEY,
+            AnyOperation::Prepare(Box::new(prepare)),
+        );
+    }
+
+    /// Serves a [`Message::Cancel`] of the prepare that came by `link` as `request`.
+    pub(in crate::coordinator) fn serve_cancel(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        (link, request): (LinkId, RequestId),
+        id: TransactionId,
+    ) {
+        if self.env.config.transactions.lock().entries.contains_key(&id) {
+            self.env.cancel(shell, now.mono, id);
+            return self.resume_reads(shell, now);
+        }
+        let is_prepare = |op: &_| matches!(self.operations.get(*op), Some(in_flight) if matches!(in_flight.operation, AnyOperation::Prepare(_)));
+        if let Some(op) = self.operations.asked_for(link, request).filter(is_prepare) {
+            self.conclude(shell, now, op, Action::Forget);
+        }
+    }
+}
+
+/// A prepare, until its intent is in the [table](super::table).
+#[derive(Debug)]
+pub(crate) struct PrepareOp {
+    link: LinkId,
+    request: RequestId,
+    intent: Intent,
+    encoded: Vec<u8>,
+    locks: KeyLocks,
+    /// How many parts are validated; `None` while it waits for a lock.
+    validated: Option<usize>,
+}
+
+impl PrepareOp {
+    fn lock(&mut self, cx: &mut Context<'_>) -> Action {
+        let rank = Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 };
+        // The coordinator has locked all keys at its own node. So its earlier transactions on them are decided, and about to
+        // release them here: waiting for those cannot deadlock, as long as this one holds nothing else here.
+        match self.locks.take(cx, rank, Waits::LaterOrOwn, Waits::Later) {
+            Lock::Taken => self.validate_from(cx, 0),
+            Lock::Queued => Action::Wait,
+            Lock::Refused => self.reject(cx, Validation::Failed(Reason::Busy)),
+        }
+    }
+
+    fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
+        let parts = self.intent.parts.iter().enumerate().skip(first);
+        for (index, part) in parts.filter(|(_, part)| part.is_validated) {
+            self.validated = Some(index);
+            match validate(cx, part, self.intent.quorums) {
+                Some(Validation::Unchanged) => {}
+                Some(validation) => return self.reject(cx, validation),
+                None => return Action::Wait,
+            }
+        }
+        self.prepare(cx)
+    }
+
+    fn prepare(&mut self, cx: &mut Context<'_>) -> Action {
+        let (link, request, id) = (self.link, self.request, self.intent.id);
+        let Some(members) = self.intent.members.take() else {
+            cx.shell.respond(link, &Message::Prepared { request });
+            return Action::Forget;
+        };
+        if members.epoch < cx.env.fence {
+            return self.reject(cx, Validation::Failed(Reason::NotReplica));
+        }
+        let timing = cx.env.timing(cx.now.mono, self.encoded.len());
+        let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
+        let intent = HeldIntent { parts, locks, unlogged: Some(std::mem::take(&mut self.encoded)) };
+        if let Some(rejected) = cx.env.register(cx.now.mono, id, Entry::new(members, Some(intent), timing)) {
+            // A recovery was here first.
+            self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
+            return self.reject(cx, Validation::Failed(Reason::Busy));
+        }
+        if let Some(content) = cx.env.log_intent(cx.shell, id, Requester::Peer { link, request }) {
+            cx.shell.respond(link, &reply_message(request, &content));
+        }
+        Action::Forget
+    }
+
+    fn reject(&self, cx: &mut Context<'_>, validation: Validation) -> Action {
+        let request = self.request;
+        let reply = match validation {
+            Validation::Failed(reason) => Message::Failed { request, reason },
+            _ => Message::Apart { request },
+        };
+        cx.shell.respond(self.link, &reply);
+        Action::Forget
+    }
+}
+
+impl Operation for PrepareOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        self.lock(cx)
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        match (self.validated, &response.content) {
+            (_, Content::Lost) if response.from == self.intent.id.coordinator() => self.on_deadline(cx),
+            _ if !cx.is_self(response.from) => Action::Wait,
+            (None, Content::Locked) => {
+                self.locks.took_next();
+                self.lock(cx)
+            }
+            (Some(index), content) => {
+                let part = self.intent.parts.get(index).expect("a record is read for a part");
+                match validate_response(part, content) {
+                    Validation::Unchanged => self.validate_from(cx, index + 1),
+                    validation => self.reject(cx, validation),
+                }
+            }
+            (None, other) => unreachable!("a prepare that waits for a lock has received {other:?}"),
+        }
+    }
+
+    fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
+        self.reject(cx, Validation::Failed(Reason::Busy))
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        self.locks.give_back(cx.shell);
+    }
+}

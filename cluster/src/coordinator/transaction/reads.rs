@@ -1,0 +1,82 @@
+//! Reads at QUORUM and above wait for the intents on their key.
+//!
+//! Once any row of a transaction is visible, a majority of each key's replicas has applied it or holds its intent. A later quorum read
+//! meets one of them, so it never misses a part of what an earlier read has shown. A read waits only for intents that were there before it,
+//! so a stream of transactions cannot starve it.
+
+use std::time::Duration;
+
+use gyre_storage::{KeyRef, Record};
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Environment;
+use crate::coordinator::operation::Content;
+use crate::coordinator::shell::{Shell, Ticket};
+use crate::key::KeyBuf;
+use crate::level::{Consistency, Level, Quorums};
+use crate::message::Reason;
+use crate::time::{MonoMicros, Now};
+
+/// How often blocked reads check whether another worker has resolved their intents.
+const RETRY_EVERY: Duration = Duration::from_millis(1);
+
+#[derive(Debug)]
+pub(super) struct BlockedRead {
+    ticket: Ticket,
+    key: KeyBuf,
+    quorums: Quorums,
+    /// The sequence number of the last entry that it waits for.
+    last_entry: u64,
+}
+
+impl Environment {
+    /// As [`Shell::read`], for a read at `level`. An intent that is in doubt fails a strict read, and is ignored by a sloppy one.
+    pub(crate) fn read_committed(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: MonoMicros,
+        ticket: Ticket,
+        key: KeyRef<'_>,
+        level: Level,
+    ) -> Option<Record> {
+        let table = &self.config.transactions;
+        if level.consistency > Consistency::One && table.may_block(key.hash64()) {
+            let state = table.lock();
+            if state.blocking(key.hash64(), false).next().is_some() {
+                let (key, quorums, last_entry) = (KeyBuf::of(key), level.quorums, state.inserted);
+                if self.housekeeping.blocked_reads.is_empty() {
+                    self.housekeeping.retry_reads_at = now + RETRY_EVERY;
+                }
+                self.housekeeping.blocked_reads.push(BlockedRead { ticket, key, quorums, last_entry });
+                return None;
+            }
+        }
+        shell.read(ticket, key)
+    }
+}
+
+impl Coordinator {
+    /// Serves the blocked reads that need not wait any longer.
+    pub(in crate::coordinator) fn resume_reads(&mut self, shell: &mut dyn Shell, now: Now) {
+        self.env.housekeeping.retry_reads_at = now.mono + RETRY_EVERY;
+        for read in std::mem::take(&mut self.env.housekeeping.blocked_reads) {
+            let state = self.env.config.transactions.lock();
+            let earlier = state
+                .blocking(read.key.key().hash64(), false)
+                .filter(|entry| entry.sequence <= read.last_entry);
+            let in_doubt_at = earlier.map(|entry| entry.timing.in_doubt_at).max();
+            drop(state);
+            match in_doubt_at {
+                Some(at) if at > now.mono => self.env.housekeeping.blocked_reads.push(read),
+                Some(_) if read.quorums == Quorums::Strict => {
+                    self.done(shell, now, read.ticket, Err(Reason::InDoubt))
+                }
+                _ => {
+                    if let Some(record) = shell.read(read.ticket, read.key.key()) {
+                        self.done(shell, now, read.ticket, Ok(Content::Found(record)));
+                    }
+                }
+            }
+        }
+    }
+}

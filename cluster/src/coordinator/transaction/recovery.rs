@@ -1,0 +1,339 @@
+//! Recovery: any node that has an entry of a transaction finishes it if the coordinator does not.
+//!
+//! 1. If the node does not know the decision, it runs a ballot of [Paxos](crate::transaction::paxos) among the acceptors.
+//! 2. It announces the decision to all nodes of the transaction, which apply or discard their intents.
+//! 3. Once all of them have acknowledged it, they delete their records.
+//!
+//! An attempt that fails is repeated with exponential backoff. An intent is never dropped because of a timeout.
+
+use std::time::Duration;
+
+use gyre_storage::SLOTS;
+
+use super::participant::Requester;
+use super::table::{Entry, Timing};
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::{Context, Environment};
+use crate::coordinator::kept::NO_KEY;
+use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::shell::Shell;
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::ring::bit;
+use crate::time::{MonoMicros, Now};
+use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
+use crate::transaction::{Members, TransactionId};
+
+/// How often a worker checks the table while that is not empty.
+const CHECK_EVERY: Duration = Duration::from_millis(20);
+/// Nodes begin one after the other at this interval, so that their ballots rarely compete.
+const STAGGER: Duration = Duration::from_millis(40);
+const STAGGER_STEPS_MAX: usize = 6;
+/// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
+const BACKOFF: Duration = Duration::from_millis(50);
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+/// An unreachable acceptor that is leaving the ring is waited for this long.
+const LEAVER_TIMEOUT: Duration = Duration::from_secs(30);
+
+const PROMISING: u8 = 1;
+const ACCEPTING: u8 = 2;
+const ANNOUNCING: u8 = 3;
+
+impl Timing {
+    /// Another proposer is running `ballot`: this node gives it time to finish.
+    pub(super) fn yield_to(&mut self, ballot: Ballot, now: MonoMicros) {
+        self.ballot = self.ballot.max(ballot);
+        self.recover_at = self.recover_at.max(now + self.backoff());
+    }
+
+    fn backoff(&self) -> Duration {
+        BACKOFF * (1 << self.attempts.min(BACKOFF_DOUBLINGS_MAX))
+    }
+}
+
+impl Environment {
+    pub(super) fn schedule_check(&mut self, now: MonoMicros) {
+        self.housekeeping.check_at.get_or_insert(now + CHECK_EVERY);
+    }
+
+    /// Has transaction `id` recovered at the next check, unless recovery has begun.
+    pub(super) fn expedite(&mut self, now: MonoMicros, id: TransactionId) {
+        if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
+            && entry.timing.attempts == 0
+        {
+            entry.timing.recover_at = entry.timing.recover_at.min(now);
+        }
+        self.schedule_check(now);
+    }
+
+    fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.config.node || self.is_alive(node)
+    }
+
+    /// Whether `node` has left the cluster since a transaction with `members` began.
+    fn has_left(&self, node: NodeId, members: &Members) -> bool {
+        !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
+    }
+
+    /// Whether acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the change that removes it has
+    /// ended, and that change waits for intents: so it counts as gone before.
+    fn is_gone(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
+        let stays = |slot| {
+            let (places, index) =
+                (self.ring.places(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
+            places.new == 0 || index.is_some_and(|index| places.new & bit(index) != 0)
+        };
+        let is_overdue = !self.is_reachable(node) && now >= entry.timing.in_doubt_at + LEAVER_TIMEOUT;
+        self.has_left(node, &entry.members)
+            || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(stays)
+    }
+
+    /// This node's delay before it recovers a transaction with `members`.
+    fn stagger(&self, members: &Members) -> Duration {
+        let before =
+            members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
+        STAGGER * u32::try_from(before.min(STAGGER_STEPS_MAX)).unwrap_or_default()
+    }
+
+    /// Keeps the timing of `entry` up to date. Returns a recovery if one is due and may succeed.
+    fn check(
+        &self,
+        shell: &mut dyn Shell,
+        now: MonoMicros,
+        id: TransactionId,
+        entry: &mut Entry,
+    ) -> Option<RecoveryOp> {
+        if entry.timing.attempts == 0
+            && entry.timing.ballot == Ballot::ZERO
+            && !self.is_reachable(id.coordinator())
+        {
+            entry.timing.recover_at = entry.timing.recover_at.min(now + self.stagger(&entry.members));
+        }
+        if now < entry.timing.recover_at.min(entry.timing.in_doubt_at) {
+            return None;
+        }
+        let (members, is_decided) = (&entry.members, entry.record.decision.is_some());
+        let gone: Vec<bool> = members.acceptors.iter().map(|&node| self.is_gone(node, entry, now)).collect();
+        let voters = members
+            .acceptors
+            .iter()
+            .zip(&gone)
+            .filter(|&(&node, &is_gone)| is_gone || self.is_reachable(node));
+        let has_quorum = 2 * voters.count() > members.acceptors.len();
+        if let Some(intent) = entry.intent.as_mut().filter(|_| now >= entry.timing.in_doubt_at) {
+            intent.locks.give_back(shell);
+            let has_fallbacks = self.ring.members().len() > self.ring.replicas_per_slot();
+            entry.timing.is_partitioned =
+                !has_quorum && !is_decided && has_fallbacks && self.is_view_settled(now);
+        }
+        let may_succeed = if is_decided {
+            let is_accounted_for = |&node: &NodeId| self.is_reachable(node) || self.has_left(node, members);
+            entry.intent.is_some() || members.nodes.iter().all(is_accounted_for)
+        } else {
+            has_quorum
+        };
+        if now < entry.timing.recover_at || entry.write.is_some() || !may_succeed {
+            return None;
+        }
+        let timing = &mut entry.timing;
+        timing.ballot = timing.ballot.max(entry.record.promised).next(self.config.node.0);
+        // The attempt sets the next time when it ends.
+        (timing.attempts, timing.recover_at) =
+            (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
+        let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
+        for index in (0..gone.len()).filter(|&index| gone.get(index) == Some(&true)) {
+            proposer.on_reply(index, Some(PaxosReply::Abstained));
+        }
+        let (members, sequence, ballot) = (members.clone(), entry.sequence, timing.ballot);
+        Some(RecoveryOp {
+            id,
+            members,
+            sequence,
+            ballot,
+            proposer,
+            round: PROMISING,
+            awaited: Vec::new(),
+            has_failed: false,
+        })
+    }
+}
+
+impl Coordinator {
+    /// Makes this worker recover the transactions that were [loaded](super::TransactionTable::load) at startup.
+    pub fn recover_transactions(&mut self, now: Now) {
+        for entry in self.env.config.transactions.lock().entries.values_mut() {
+            if entry.timing.in_doubt_at == MonoMicros::default() {
+                entry.timing = Timing { recover_at: now.mono, ..self.env.timing(now.mono, 0) };
+            }
+        }
+        self.env.schedule_check(now.mono);
+    }
+
+    /// Resumes blocked reads, and begins the recoveries that are due.
+    pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
+        if self.env.housekeeping.retry_reads_at <= now.mono {
+            self.resume_reads(shell, now);
+        }
+        if self.env.housekeeping.check_at.take_if(|at| *at <= now.mono).is_none() {
+            return;
+        }
+        let (mut due, mut stray) = (Vec::new(), Vec::new());
+        let mut state = self.env.config.transactions.lock();
+        for (&id, entry) in &mut state.entries {
+            if entry.members.acceptors.is_empty() {
+                stray.push(id);
+            } else if self.has_ring() {
+                due.extend(self.env.check(shell, now.mono, id, entry));
+            }
+        }
+        let is_empty = state.entries.is_empty();
+        drop(state);
+        stray.into_iter().for_each(|id| self.env.forget(shell, now.mono, id));
+        self.env.delete_obsolete(shell);
+        if !is_empty {
+            self.env.schedule_check(now.mono);
+        }
+        for recovery in due {
+            self.begin(shell, now, Origin::Nobody, NO_KEY, AnyOperation::Recovery(Box::new(recovery)));
+        }
+    }
+}
+
+/// One attempt to finish a transaction.
+#[derive(Debug)]
+pub(crate) struct RecoveryOp {
+    id: TransactionId,
+    members: Members,
+    /// That of the entry that it works for.
+    sequence: u64,
+    ballot: Ballot,
+    proposer: Proposer,
+    round: u8,
+    /// The nodes that have not replied in this round.
+    awaited: Vec<NodeId>,
+    /// A node has not acknowledged the decision.
+    has_failed: bool,
+}
+
+impl RecoveryOp {
+    /// Runs `inspect` on the entry, unless that has been forgotten.
+    fn with_entry<T>(&self, cx: &Context<'_>, inspect: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        let mut state = cx.env.config.transactions.lock();
+        state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
+    }
+
+    /// Begins `round`, in which `nodes` are sent `step`.
+    fn ask(&mut self, cx: &mut Context<'_>, round: u8, nodes: Vec<NodeId>, step: PaxosRequest) -> Action {
+        (self.round, self.awaited) = (round, nodes.clone());
+        let request = cx.op.request(round);
+        let message =
+            Message::Paxos { request, transaction: self.id, step, members: Some(self.members.clone()) };
+        for node in nodes {
+            let reply = if cx.is_self(node) {
+                cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
+            } else {
+                (!cx.send(node, &message)).then_some(Content::Lost)
+            };
+            if let Some(reply) = reply {
+                self.count(cx, node, &reply);
+            }
+        }
+        self.advance(cx)
+    }
+
+    fn count(&mut self, cx: &Context<'_>, from: NodeId, content: &Content) {
+        let Some(position) = self.awaited.iter().position(|&node| node == from) else { return };
+        self.awaited.swap_remove(position);
+        let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
+        if self.round == ANNOUNCING {
+            self.has_failed |=
+                !matches!(reply, Some(PaxosReply::Decided(_))) && !cx.env.has_left(from, &self.members);
+        } else if let Some(index) = self.members.acceptors.iter().position(|&node| node == from) {
+            self.proposer.on_reply(index, reply);
+        }
+        if let Some(PaxosReply::Rejected(promised)) = reply {
+            self.with_entry(cx, |entry| entry.timing.ballot = entry.timing.ballot.max(promised));
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Context<'_>) -> Action {
+        let Some(known) = self.with_entry(cx, |entry| entry.record.decision) else { return Action::Forget };
+        if self.round == ANNOUNCING {
+            return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
+        }
+        // The entry has one write at a time, so the next request to this node waits for the reply to the last.
+        if self.awaited.contains(&cx.env.config.node) {
+            return Action::Wait;
+        }
+        match known.map_or_else(|| self.proposer.advance(), NextStep::Decided) {
+            NextStep::Pending => Action::Wait,
+            NextStep::Failed => Action::Forget,
+            NextStep::Propose { vote, acceptors } => {
+                let promised = self
+                    .members
+                    .acceptors
+                    .iter()
+                    .enumerate()
+                    .filter(|(index, _)| acceptors & bit(*index) != 0);
+                self.ask(cx, ACCEPTING, promised.map(|(_, node)| *node).collect(), PaxosRequest::Accept(vote))
+            }
+            NextStep::Decided(decision) => {
+                let statistics = &mut cx.env.statistics;
+                statistics.recovered_commits += u64::from(known.is_none() && decision == Decision::Commit);
+                statistics.recovered_aborts += u64::from(known.is_none() && decision == Decision::Abort);
+                self.ask(cx, ANNOUNCING, self.members.nodes.clone(), PaxosRequest::Decide(decision))
+            }
+        }
+    }
+
+    fn finish(&self, cx: &mut Context<'_>) -> Action {
+        if !self.has_failed {
+            cx.forget_transaction(self.id, self.members.nodes.iter().copied());
+        }
+        Action::Forget
+    }
+}
+
+impl Context<'_> {
+    /// Has `nodes`, which may include this one, delete their records of transaction `id`.
+    pub(super) fn forget_transaction(&mut self, id: TransactionId, nodes: impl Iterator<Item = NodeId>) {
+        for node in nodes {
+            if self.is_self(node) {
+                self.env.forget(self.shell, self.now.mono, id);
+            } else {
+                self.send(node, &Message::Forget { transaction: id });
+            }
+        }
+    }
+}
+
+impl Operation for RecoveryOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        if self.with_entry(cx, |entry| entry.record.decision) == Some(None) {
+            return self.ask(
+                cx,
+                PROMISING,
+                self.members.acceptors.clone(),
+                PaxosRequest::Promise(self.ballot),
+            );
+        }
+        self.advance(cx)
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        if response.is_of(self.round) {
+            self.count(cx, response.from, &response.content);
+        }
+        self.advance(cx)
+    }
+
+    fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
+        Action::Forget
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        let earliest = cx.now.mono + cx.env.stagger(&self.members);
+        self.with_entry(cx, |entry| entry.timing.recover_at = earliest + entry.timing.backoff());
+    }
+}

@@ -1,0 +1,184 @@
+//! The unfinished transactions of a node, shared by its workers.
+//!
+//! An intent protects its keys in two ways. It holds their locks, so that other writers queue behind it. And it is listed by key,
+//! which every validation and every quorum read checks. The locks are released once the transaction is
+//! [in doubt](Timing::in_doubt_at), and do not survive a restart. The listing lasts until the intent is applied or discarded.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use gyre_storage::{Hlc, Version};
+use parking_lot::{Mutex, MutexGuard};
+
+use super::key_locks::KeyLocks;
+use super::participant::PendingWrite;
+use crate::level::Quorums;
+use crate::message::Reason;
+use crate::time::MonoMicros;
+use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
+use crate::transaction::{Members, Part, TransactionId};
+
+/// Buckets of the filter that spares most reads the table's mutex.
+const FILTER_BUCKETS: usize = 4_096;
+
+/// See the [module](self). A node has one, made by [`TransactionTable::load`].
+#[derive(Debug)]
+pub struct TransactionTable {
+    state: Mutex<State>,
+    /// How many intents list a key of each bucket.
+    filter: Box<[AtomicU32]>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) entries: BTreeMap<TransactionId, Entry>,
+    /// The hashes of the keys that intents block, and whether they block reads as well as writes.
+    keys: BTreeMap<(u64, TransactionId), bool>,
+    /// How many entries were ever inserted.
+    pub(super) inserted: u64,
+}
+
+/// What a node knows of one transaction.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) members: Members,
+    /// As it is on disk.
+    pub(super) record: TransactionRecord,
+    pub(super) intent: Option<HeldIntent>,
+    /// How many chunks of the intent may be in the log.
+    pub(super) logged_chunks: u32,
+    /// There is at most one at a time, so that the batches of different workers cannot reorder them.
+    pub(super) write: Option<PendingWrite>,
+    /// Tells this entry from a later one of the same transaction.
+    pub(super) sequence: u64,
+    /// Where the transaction's coordinator learns a decision that this node has acknowledged, even if the entry is gone by then.
+    pub(super) outcome: Option<Arc<OnceLock<Decision>>>,
+    pub(super) timing: Timing,
+}
+
+/// An intent that is neither applied nor discarded.
+#[derive(Debug)]
+pub(super) struct HeldIntent {
+    pub(super) parts: Vec<Part>,
+    pub(super) locks: KeyLocks,
+    /// Its encoding, until that is in the log.
+    pub(super) unlogged: Option<Vec<u8>>,
+}
+
+/// When an entry needs attention.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Timing {
+    /// From then on nothing waits for the intent.
+    pub(super) in_doubt_at: MonoMicros,
+    pub(super) recover_at: MonoMicros,
+    pub(super) attempts: u32,
+    /// The highest ballot that this node has tried or heard of.
+    pub(super) ballot: Ballot,
+    /// The acceptors are on the other side of a partition. Operations with sloppy quorums then ignore the intent.
+    pub(super) is_partitioned: bool,
+}
+
+impl Entry {
+    pub(super) fn new(members: Members, intent: Option<HeldIntent>, timing: Timing) -> Entry {
+        let record = TransactionRecord::default();
+        Entry { members, record, intent, logged_chunks: 0, write: None, sequence: 0, outcome: None, timing }
+    }
+}
+
+impl Default for TransactionTable {
+    fn default() -> TransactionTable {
+        let filter = std::iter::repeat_with(AtomicU32::default).take(FILTER_BUCKETS).collect();
+        TransactionTable { state: Mutex::default(), filter }
+    }
+}
+
+impl TransactionTable {
+    /// How many transactions this node has not finished.
+    pub fn len(&self) -> usize {
+        self.lock().entries.len()
+    }
+
+    /// Whether all are finished.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether an intent is left of a transaction that began under a ring before `epoch`.
+    pub(crate) fn has_intent_before(&self, epoch: u64) -> bool {
+        self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Adds `entry`, and lists the keys of its intent.
+    pub(super) fn insert(&self, state: &mut State, id: TransactionId, mut entry: Entry) {
+        state.inserted += 1;
+        entry.sequence = state.inserted;
+        if let Some(intent) = &entry.intent {
+            // Without locks, a writer has nothing to queue on. It reads the key, and waits that way.
+            let has_no_locks = intent.locks.is_empty();
+            for part in intent.parts.iter().filter(|part| part.is_validated) {
+                let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
+                *state.keys.entry((hash, id)).or_insert_with(|| {
+                    self.bucket(hash).fetch_add(1, Ordering::SeqCst);
+                    false
+                }) |= blocks_reads;
+            }
+        }
+        let replaced = state.entries.insert(id, entry);
+        assert!(replaced.is_none(), "a transaction has one entry");
+    }
+
+    /// Takes the intent out of the entry of `id`, and unblocks its keys. The caller releases its locks.
+    pub(super) fn take_intent(&self, state: &mut State, id: TransactionId) -> Option<HeldIntent> {
+        let intent = state.entries.get_mut(&id)?.intent.take()?;
+        for hash in intent.parts.iter().map(|part| part.key().hash64()) {
+            if state.keys.remove(&(hash, id)).is_some() {
+                self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
+            }
+        }
+        Some(intent)
+    }
+
+    /// Whether an intent may block keys that hash to `key_hash`. Takes no lock.
+    pub(super) fn may_block(&self, key_hash: u64) -> bool {
+        self.bucket(key_hash).load(Ordering::SeqCst) > 0
+    }
+
+    /// Why this node cannot vote on a key that hashes to `key_hash`, if so: [`Reason::Busy`] or [`Reason::InDoubt`].
+    pub(crate) fn conflict(
+        &self,
+        key_hash: u64,
+        is_write: bool,
+        quorums: Quorums,
+        now: MonoMicros,
+    ) -> Option<Reason> {
+        if !self.may_block(key_hash) {
+            return None;
+        }
+        let state = self.lock();
+        let counts = |entry: &&Entry| quorums == Quorums::Strict || !entry.timing.is_partitioned;
+        let in_doubt_at =
+            state.blocking(key_hash, is_write).filter(counts).map(|entry| entry.timing.in_doubt_at);
+        in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy })
+    }
+
+    #[expect(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
+    fn bucket(&self, key_hash: u64) -> &AtomicU32 {
+        &self.filter[(key_hash >> 32) as usize % FILTER_BUCKETS]
+    }
+}
+
+impl State {
+    /// The entries whose intents block a read, or a write, of keys that hash to `key_hash`.
+    pub(super) fn blocking(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
+        let (first, last) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
+        let listed = self.keys.range((key_hash, TransactionId(first))..=(key_hash, TransactionId(last)));
+        listed
+            .filter(move |(_, blocks_reads)| is_write || **blocks_reads)
+            .map(|((_, id), _)| self.entries.get(id).expect("a key is listed only while its entry exists"))
+    }
+}

@@ -1,0 +1,79 @@
+//! Intents: what a coordinator asks a participant to prepare, and what the participant persists.
+
+use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
+
+use crate::key::KeyBuf;
+use crate::level::Quorums;
+use crate::node::NodeId;
+
+/// Identifies one attempt to commit a transaction: a version stamped by its coordinator, and so unique across restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TransactionId(pub Version);
+
+impl TransactionId {
+    /// The node that coordinates the transaction.
+    #[must_use]
+    pub const fn coordinator(self) -> NodeId {
+        NodeId(self.0.node)
+    }
+}
+
+/// One key of a transaction.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Part {
+    pub(crate) key: KeyBuf,
+    /// The [digest](Record::digest) of the record that the transaction has read.
+    pub seen: u64,
+    /// The rows that it writes; absent if it has only read the key.
+    pub rows: Record,
+    /// Whether participants lock the key and compare it with `seen`. They do not if fallbacks form the key's quorum.
+    pub(crate) is_validated: bool,
+}
+
+impl Part {
+    /// The part for `key`, of which a record with the digest `seen` was read, and `rows` are to be written.
+    #[must_use]
+    pub fn new(key: KeyBuf, seen: u64, rows: Record) -> Part {
+        Part { key, seen, rows, is_validated: true }
+    }
+
+    pub fn key(&self) -> KeyRef<'_> {
+        self.key.key()
+    }
+
+    /// Whether it changes the key.
+    pub(crate) fn writes(&self) -> bool {
+        !self.rows.is_absent()
+    }
+
+    /// Whether the transaction may commit at a replica that holds `record`.
+    pub(crate) fn matches(&self, record: &Record) -> bool {
+        let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
+        is_newest && record.digest() == self.seen
+    }
+}
+
+/// The nodes of a transaction. They are fixed when it begins, whatever happens to the ring afterwards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Members {
+    /// The Paxos acceptors of its outcome: 1 to 8 replicas of `slot`.
+    pub(crate) acceptors: Vec<NodeId>,
+    /// The coordinator, the acceptors and all participants, ascending.
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) slot: Slot,
+    /// The epoch of the ring by which they were chosen.
+    pub(crate) epoch: u64,
+}
+
+/// What one participant is asked to prepare.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Intent {
+    pub id: TransactionId,
+    /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the younger aborts.
+    pub(crate) started_at: Hlc,
+    pub(crate) quorums: Quorums,
+    /// `None` if the transaction only reads: the participant then validates, and persists nothing.
+    pub(crate) members: Option<Members>,
+    /// The keys that the participant is a replica of, or a fallback for.
+    pub parts: Vec<Part>,
+}

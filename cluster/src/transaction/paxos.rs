@@ -1,0 +1,218 @@
+//! Agreement on whether a transaction commits: Paxos Commit (Gray and Lamport, 2006), with one Paxos instance per transaction.
+//!
+//! The coordinator owns ballot zero. It proposes *commit* there once a majority of each key's replicas has prepared, and needs no
+//! promises for that. Any other node of the transaction may run a higher ballot: it adopts the highest vote that a majority of the
+//! acceptors reports, and proposes *abort* if there is none.
+//!
+//! Deviations from the paper:
+//!
+//! - There is one instance per transaction, not one per participant, as with CockroachDB's transaction records.
+//! - Records are deleted once every node of the transaction knows the decision. So that a delayed request cannot revive a deleted
+//!   record, an acceptor votes at ballot zero only while it holds the intent, and at other ballots only for the one it promised last.
+//! - An acceptor that may have lost its record [abstains](PaxosReply::Abstained).
+//!
+//! Links deliver a request at most once. `cluster/tests/commit` model-checks these types.
+
+/// The outcome of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Decision {
+    Commit,
+    Abort,
+}
+
+/// A Paxos ballot, ordered by round and then by the proposer's node id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ballot {
+    pub round: u32,
+    pub node: u64,
+}
+
+impl Ballot {
+    /// The coordinator's ballot.
+    pub const ZERO: Ballot = Ballot { round: 0, node: 0 };
+
+    /// A ballot of `node` that is higher than this one.
+    #[must_use]
+    pub const fn next(self, node: u64) -> Ballot {
+        Ballot { round: self.round.saturating_add(1), node }
+    }
+}
+
+/// A decision that was proposed at a ballot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Vote {
+    pub ballot: Ballot,
+    pub decision: Decision,
+}
+
+/// A request to a node of a transaction. The node replies only when the resulting state is on its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PaxosRequest {
+    /// Accept *commit* at ballot zero. If `is_decisive`, the receiver's vote completes a majority, and it commits at once.
+    Commit { is_decisive: bool },
+    /// Paxos phase 1: reject lower ballots from now on, and report the last vote.
+    Promise(Ballot),
+    /// Paxos phase 2.
+    Accept(Vote),
+    /// The decision is final: apply or discard the intent.
+    Decide(Decision),
+}
+
+/// The reply to a [`PaxosRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PaxosReply {
+    Promised {
+        ballot: Ballot,
+        accepted: Option<Vote>,
+    },
+    Accepted(Ballot),
+    /// The acceptor has promised this ballot instead.
+    Rejected(Ballot),
+    /// The node knows the decision, and has applied or discarded its intent.
+    Decided(Decision),
+    /// The acceptor may have lost its record with its disk, or has left the cluster.
+    Abstained,
+}
+
+/// What one node persists about the decision of one transaction: the state of a Paxos acceptor and learner.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct TransactionRecord {
+    pub promised: Ballot,
+    pub accepted: Option<Vote>,
+    pub decision: Option<Decision>,
+}
+
+impl PaxosRequest {
+    /// Whether a node that has no record of the transaction creates one for this request. It rejects the others.
+    #[must_use]
+    pub const fn creates_record(self) -> bool {
+        matches!(self, PaxosRequest::Promise(_) | PaxosRequest::Decide(_))
+    }
+}
+
+impl TransactionRecord {
+    /// Handles `request`. `is_prepared`: the node holds the transaction's intent. `is_intact`: it cannot have lost an earlier vote.
+    pub fn handle(&mut self, request: PaxosRequest, is_prepared: bool, is_intact: bool) -> PaxosReply {
+        if let Some(decision) = self.decision {
+            return PaxosReply::Decided(decision);
+        }
+        match request {
+            PaxosRequest::Decide(decision) => PaxosReply::Decided(*self.decision.insert(decision)),
+            _ if !is_intact => PaxosReply::Abstained,
+            PaxosRequest::Commit { is_decisive } if is_prepared && self.promised == Ballot::ZERO => {
+                self.accepted = Some(Vote { ballot: Ballot::ZERO, decision: Decision::Commit });
+                self.decision = is_decisive.then_some(Decision::Commit);
+                self.decision.map_or(PaxosReply::Accepted(Ballot::ZERO), PaxosReply::Decided)
+            }
+            PaxosRequest::Promise(ballot) if ballot > self.promised => {
+                self.promised = ballot;
+                PaxosReply::Promised { ballot, accepted: self.accepted }
+            }
+            PaxosRequest::Accept(vote) if vote.ballot == self.promised && vote.ballot != Ballot::ZERO => {
+                self.accepted = Some(vote);
+                PaxosReply::Accepted(vote.ballot)
+            }
+            _ => PaxosReply::Rejected(self.promised),
+        }
+    }
+}
+
+/// What a [`Proposer`] needs next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// More replies.
+    Pending,
+    /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in `acceptors`.
+    Propose {
+        vote: Vote,
+        acceptors: u8,
+    },
+    Decided(Decision),
+    /// This ballot cannot succeed. A higher one may.
+    Failed,
+}
+
+/// One ballot of Paxos. Acceptors are known by their index, 0 to 7; sets of them are bit masks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Proposer {
+    ballot: Ballot,
+    acceptors: u8,
+    /// `None` in phase 1.
+    proposal: Option<Decision>,
+    highest_vote: Option<Vote>,
+    learned: Option<Decision>,
+    granted: u8,
+    failed: u8,
+    abstained: u8,
+}
+
+impl Proposer {
+    /// Ballot `ballot` among `acceptors` acceptors. The caller sends [`PaxosRequest::Promise`], or at ballot zero [`PaxosRequest::Commit`].
+    ///
+    /// # Panics
+    /// If there are not 1 to 8 acceptors.
+    #[must_use]
+    pub fn new(ballot: Ballot, acceptors: usize) -> Proposer {
+        assert!((1..=8).contains(&acceptors), "a transaction has 1 to 8 acceptors");
+        Proposer {
+            ballot,
+            acceptors: u8::MAX >> (8 - acceptors),
+            proposal: (ballot == Ballot::ZERO).then_some(Decision::Commit),
+            highest_vote: None,
+            learned: None,
+            granted: 0,
+            failed: 0,
+            abstained: 0,
+        }
+    }
+
+    /// Counts the reply of acceptor `index` to the request of the current phase. `None`: no reply will come.
+    pub fn on_reply(&mut self, index: usize, reply: Option<PaxosReply>) {
+        let acceptor = 1 << index;
+        debug_assert!(self.acceptors & acceptor != 0, "acceptor {index} is unknown");
+        match (reply, self.proposal) {
+            (Some(PaxosReply::Decided(decision)), _) => self.learned = Some(decision),
+            (Some(PaxosReply::Promised { ballot, accepted }), None) if ballot == self.ballot => {
+                self.granted |= acceptor;
+                self.highest_vote = self.highest_vote.max(accepted);
+            }
+            (Some(PaxosReply::Accepted(ballot)), Some(_)) if ballot == self.ballot => {
+                self.granted |= acceptor
+            }
+            (Some(PaxosReply::Promised { .. } | PaxosReply::Accepted(_)), _) => {}
+            (Some(PaxosReply::Abstained), _) if self.ballot != Ballot::ZERO => self.abstained |= acceptor,
+            (Some(PaxosReply::Rejected(_) | PaxosReply::Abstained) | None, _) => self.failed |= acceptor,
+        }
+    }
+
+    /// Whether the vote of any one further acceptor completes a majority.
+    #[must_use]
+    pub fn is_one_vote_short(&self) -> bool {
+        2 * (self.granted.count_ones() + 1) > self.acceptors.count_ones()
+    }
+
+    /// Moves to phase 2 if the replies allow it, and returns what is needed next.
+    pub fn advance(&mut self) -> NextStep {
+        if let Some(decision) = self.learned {
+            return NextStep::Decided(decision);
+        }
+        if !self.is_quorum(self.granted) {
+            let may_succeed = self.is_quorum(self.granted | self.acceptors & !(self.failed | self.abstained));
+            return if may_succeed { NextStep::Pending } else { NextStep::Failed };
+        }
+        if let Some(decision) = self.proposal {
+            return NextStep::Decided(decision);
+        }
+        let decision = self.highest_vote.map_or(Decision::Abort, |vote| vote.decision);
+        let promised = std::mem::take(&mut self.granted);
+        (self.proposal, self.failed) = (Some(decision), self.acceptors & !promised);
+        NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised }
+    }
+
+    /// A majority, or all that do not abstain. The two intersect unless a majority has lost its records; the second keeps the
+    /// transaction from being in doubt forever in that case.
+    fn is_quorum(&self, acceptors: u8) -> bool {
+        2 * acceptors.count_ones() > self.acceptors.count_ones()
+            || acceptors | self.abstained == self.acceptors
+    }
+}

@@ -1,0 +1,235 @@
+//! The encoding of intents, transaction records and Paxos messages, between nodes and in the transaction log.
+//!
+//! ```text
+//! intent  = id: hlc u64, node u64 | started_at u64 | is_strict u8 | option of members | { part }
+//! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
+//! part    = database u8 | is_validated u8 | key: length varint, bytes | seen u64 | rows: length varint, record
+//! record  = promised: ballot | option of vote | option of decision u8
+//! vote    = ballot | decision u8
+//! ballot  = round u32 | node u64
+//! ```
+
+use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Version};
+
+use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
+use super::{Intent, Members, Part, TransactionId};
+use crate::key::KeyBuf;
+use crate::level::Quorums;
+use crate::node::NodeId;
+use crate::ring::PLACES_MAX;
+use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
+
+impl Intent {
+    /// The bytes that travel in a [`Message::Prepare`](crate::message::Message::Prepare), and are persisted.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(self.parts.iter())
+    }
+
+    /// As [`Intent::encode`], with `parts` in the place of its own.
+    pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a Part>) -> Vec<u8> {
+        let mut out = Vec::with_capacity(256);
+        for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        out.push(u8::from(self.quorums == Quorums::Strict));
+        put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
+        for part in parts {
+            out.extend([part.key().db, u8::from(part.is_validated)]);
+            put_sized(&mut out, part.key().key);
+            out.extend_from_slice(&part.seen.to_le_bytes());
+            put_sized(&mut out, part.rows.encoded());
+        }
+        out
+    }
+
+    /// The inverse of [`Intent::encode`].
+    ///
+    /// # Errors
+    /// `bytes` are not an intent.
+    pub fn decode(bytes: &[u8]) -> Result<Intent, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let id = TransactionId(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? });
+        let started_at = Hlc(reader.u64()?);
+        let quorums = if reader.bool()? { Quorums::Strict } else { Quorums::Sloppy };
+        let members = reader.option(Members::read)?;
+        let mut parts = Vec::new();
+        while reader.end().is_err() {
+            let (db, is_validated) = (reader.u8()?, reader.bool()?);
+            let (key, seen) = (KeyBuf::of(KeyRef::new(db, sized(&mut reader)?)), reader.u64()?);
+            let rows = Record::decode(sized(&mut reader)?).map_err(|_| Malformed)?;
+            parts.push(Part { key, seen, rows, is_validated });
+        }
+        Ok(Intent { id, started_at, quorums, members, parts })
+    }
+}
+
+impl Members {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.slot.to_le_bytes());
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        for nodes in [&self.acceptors, &self.nodes] {
+            put_count(out, nodes.len());
+            nodes.iter().for_each(|node| out.extend_from_slice(&node.0.to_le_bytes()));
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Members, Malformed> {
+        let (slot, epoch) = (reader.u16()?, reader.u64()?);
+        let acceptors = reader.list(PLACES_MAX, |reader| reader.u64().map(NodeId))?;
+        let nodes = reader.list(usize::from(u16::MAX), |reader| reader.u64().map(NodeId))?;
+        if slot >= SLOTS || acceptors.is_empty() {
+            return Err(Malformed);
+        }
+        Ok(Members { acceptors, nodes, slot, epoch })
+    }
+}
+
+impl TransactionRecord {
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        put_ballot(out, self.promised);
+        put_option(out, self.accepted, put_vote);
+        put_option(out, self.decision, put_decision);
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<TransactionRecord, Malformed> {
+        let (promised, accepted) = (ballot(reader)?, reader.option(vote)?);
+        Ok(TransactionRecord { promised, accepted, decision: reader.option(decision)? })
+    }
+}
+
+impl PaxosRequest {
+    pub(crate) fn put(self, out: &mut Vec<u8>) {
+        match self {
+            PaxosRequest::Commit { is_decisive } => out.extend([0, u8::from(is_decisive)]),
+            PaxosRequest::Promise(ballot) => put_ballot(tagged(out, 1), ballot),
+            PaxosRequest::Accept(vote) => put_vote(tagged(out, 2), vote),
+            PaxosRequest::Decide(decision) => put_decision(tagged(out, 3), decision),
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<PaxosRequest, Malformed> {
+        match reader.u8()? {
+            0 => Ok(PaxosRequest::Commit { is_decisive: reader.bool()? }),
+            1 => ballot(reader).map(PaxosRequest::Promise),
+            2 => vote(reader).map(PaxosRequest::Accept),
+            3 => decision(reader).map(PaxosRequest::Decide),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl PaxosReply {
+    pub(crate) fn put(self, out: &mut Vec<u8>) {
+        match self {
+            PaxosReply::Promised { ballot, accepted } => {
+                put_ballot(tagged(out, 0), ballot);
+                put_option(out, accepted, put_vote);
+            }
+            PaxosReply::Accepted(ballot) => put_ballot(tagged(out, 1), ballot),
+            PaxosReply::Rejected(ballot) => put_ballot(tagged(out, 2), ballot),
+            PaxosReply::Decided(decision) => put_decision(tagged(out, 3), decision),
+            PaxosReply::Abstained => out.push(4),
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<PaxosReply, Malformed> {
+        match reader.u8()? {
+            0 => Ok(PaxosReply::Promised { ballot: ballot(reader)?, accepted: reader.option(vote)? }),
+            1 => ballot(reader).map(PaxosReply::Accepted),
+            2 => ballot(reader).map(PaxosReply::Rejected),
+            3 => decision(reader).map(PaxosReply::Decided),
+            4 => Ok(PaxosReply::Abstained),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+fn tagged(out: &mut Vec<u8>, tag: u8) -> &mut Vec<u8> {
+    out.push(tag);
+    out
+}
+
+fn put_ballot(out: &mut Vec<u8>, ballot: Ballot) {
+    out.extend_from_slice(&ballot.round.to_le_bytes());
+    out.extend_from_slice(&ballot.node.to_le_bytes());
+}
+
+fn ballot(reader: &mut Reader<'_>) -> Result<Ballot, Malformed> {
+    Ok(Ballot { round: reader.u32()?, node: reader.u64()? })
+}
+
+fn put_decision(out: &mut Vec<u8>, decision: Decision) {
+    out.push(u8::from(decision == Decision::Commit));
+}
+
+fn decision(reader: &mut Reader<'_>) -> Result<Decision, Malformed> {
+    Ok(if reader.bool()? { Decision::Commit } else { Decision::Abort })
+}
+
+fn put_vote(out: &mut Vec<u8>, vote: Vote) {
+    put_ballot(out, vote.ballot);
+    put_decision(out, vote.decision);
+}
+
+fn vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
+    Ok(Vote { ballot: ballot(reader)?, decision: decision(reader)? })
+}
+
+fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+fn sized<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+    reader.bytes(length)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn part() -> impl Strategy<Value = Part> {
+        let bytes = || prop::collection::vec(any::<u8>(), 0..20);
+        (any::<(u8, u64, bool)>(), bytes(), prop::option::of(bytes())).prop_map(
+            |((db, seen, is_validated), key, value)| {
+                let version = Version { hlc: Hlc(seen / 2 + 1), node: 1 };
+                let rows =
+                    value.map_or(Record::ABSENT, |value| Record::of_register(version, None, Some(&value)));
+                Part { key: KeyBuf::of(KeyRef::new(db, &key)), seen, rows, is_validated }
+            },
+        )
+    }
+
+    fn members() -> impl Strategy<Value = Members> {
+        let nodes = || prop::collection::vec(any::<u64>().prop_map(NodeId), 1..=PLACES_MAX);
+        (nodes(), nodes(), 0..SLOTS, any::<u64>()).prop_map(|(acceptors, nodes, slot, epoch)| Members {
+            acceptors,
+            nodes,
+            slot,
+            epoch,
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn intents_survive_the_wire_and_corruption_never_panics(
+            parts in prop::collection::vec(part(), 0..5),
+            members in prop::option::of(members()),
+            cut in any::<prop::sample::Index>(),
+            flip in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let id = TransactionId(Version { hlc: Hlc(7), node: 3 });
+            let intent = Intent { id, started_at: Hlc(5), quorums: Quorums::Strict, members, parts };
+            let mut bytes = intent.encode();
+            prop_assert_eq!(Intent::decode(&bytes), Ok(intent));
+            let _ = Intent::decode(&bytes[..cut.index(bytes.len())]);
+            let at = flip.0.index(bytes.len());
+            bytes[at] ^= flip.1;
+            let _ = Intent::decode(&bytes);
+        }
+    }
+}

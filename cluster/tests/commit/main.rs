@@ -1,0 +1,58 @@
+//! Model checking of the atomic commit protocol (`docs/decisions/atomic-commit.md`), by exhaustive search with `stateright`.
+#![allow(clippy::indexing_slicing, reason = "a wrong index fails the test")]
+
+mod model;
+
+use model::{Bug, Transaction};
+use stateright::{Checker, HasDiscoveries, Model};
+
+/// Three nodes that are replicas of every key.
+fn three_nodes(recoveries_max: u8) -> Transaction {
+    Transaction { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
+}
+
+/// Two keys with different replicas. The coordinator is not an acceptor, so ballot zero needs two remote votes.
+fn four_nodes(recoveries_max: u8) -> Transaction {
+    Transaction { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
+}
+
+fn verify(transaction: Transaction) {
+    let checker = transaction.checker().spawn_dfs().join();
+    println!("{} states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+#[test]
+fn three_nodes_commit_atomically() {
+    verify(three_nodes(1));
+}
+
+#[test]
+#[ignore = "takes minutes: part of `make nightly`"]
+fn keys_with_different_replicas_commit_atomically() {
+    verify(four_nodes(1));
+}
+
+#[test]
+#[ignore = "takes minutes: part of `make nightly`"]
+fn competing_recoveries_agree() {
+    verify(three_nodes(2));
+}
+
+#[test]
+fn every_planted_bug_is_found() {
+    let bugs = [
+        (Bug::IntentInMemory, three_nodes(0)),
+        (Bug::IntentTimesOut, three_nodes(0)),
+        (Bug::CoordinatorRegistersLate, three_nodes(1)),
+        (Bug::DecisionMissed, three_nodes(1)),
+        (Bug::ForgottenEarly, three_nodes(1)),
+        (Bug::DecisionNotKept, four_nodes(1)),
+    ];
+    for (bug, transaction) in bugs {
+        let checker = Transaction { bug: Some(bug), ..transaction }.checker();
+        let found = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join().discoveries();
+        println!("{bug:?}");
+        assert!(found.contains_key("atomic") || found.contains_key("recoverable"), "{bug:?} was not found");
+    }
+}

@@ -1,0 +1,429 @@
+//! One transaction as a state machine for `stateright`. Acceptors and proposers are the production types.
+//!
+//! The network is a set of requests, each delivered at most once, at any later time or never: that covers loss, reordering, pauses and
+//! partitions. A reply reaches its proposer at once or never. A delayed reply adds no behavior, because the proposer's next step is
+//! a separate action. Any node may crash at any time and any number of times.
+
+use std::collections::BTreeSet;
+
+use gyre_cluster::transaction::paxos::{
+    Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer, TransactionRecord,
+};
+use stateright::{Model, Property};
+
+const COORDINATOR: usize = 0;
+
+/// A deliberate deviation from the protocol, which the checker must find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    /// Gyre 1.0: intents are kept in memory only.
+    IntentInMemory,
+    /// Gyre 1.0: a participant drops its intent after a timeout.
+    IntentTimesOut,
+    /// The coordinator has no entry until it proposes, and so misses an abort.
+    CoordinatorRegistersLate,
+    /// A node without a record acknowledges a decision without keeping it.
+    DecisionNotKept,
+    /// The coordinator does not remember a decision that its node has acknowledged, and asks acceptors that prepare late.
+    DecisionMissed,
+    /// Records are deleted when a majority of the nodes knows the decision.
+    ForgottenEarly,
+}
+
+/// The shape of the transaction. Sets of nodes are bit masks.
+#[derive(Clone, Debug)]
+pub(crate) struct Transaction {
+    pub(crate) nodes: usize,
+    /// The replicas of each key.
+    pub(crate) keys: Vec<u8>,
+    pub(crate) acceptors: Vec<usize>,
+    /// How many recoveries may start. The property "recoverable" runs one more in every state.
+    pub(crate) recoveries_max: u8,
+    pub(crate) bug: Option<Bug>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Entry {
+    is_prepared: bool,
+    record: TransactionRecord,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Node {
+    memory: Option<Entry>,
+    disk: Option<Entry>,
+    has_applied: bool,
+    recovery: Option<Recovery>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Recovery {
+    Proposing(Proposer),
+    Announcing { acknowledged: u8 },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Phase {
+    Preparing,
+    Proposing { proposer: Proposer, asked: u8, learned: Option<Decision> },
+    Applying { is_announced: bool, applied: u8 },
+    Ended,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Body {
+    Prepare,
+    Cancel,
+    Forget,
+    FromCoordinator(PaxosRequest),
+    FromRecovery(usize, PaxosRequest),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct State {
+    nodes: Vec<Node>,
+    network: BTreeSet<(usize, Body)>,
+    phase: Phase,
+    /// The nodes whose prepare the coordinator has heard of, and those that it had heard of when it proposed.
+    prepared: u8,
+    counted: u8,
+    /// What the coordinator has concluded. After an abort it runs the commands again.
+    outcome: Option<Decision>,
+    recoveries: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Deliver { to: usize, body: Body, is_reply_lost: bool },
+    Abort,
+    Propose,
+    Coordinate,
+    Recover(usize),
+    Advance(usize),
+    Crash(usize),
+    TimeOut(usize),
+}
+
+fn bit(node: usize) -> u8 {
+    1 << node
+}
+
+impl Transaction {
+    fn has(&self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn each(&self, nodes: u8) -> impl Iterator<Item = usize> + use<> {
+        (0..self.nodes).filter(move |node| nodes & bit(*node) != 0)
+    }
+
+    /// Handles a request and persists the result, as `coordinator/participant.rs` does.
+    fn handle(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
+        if node.memory.is_none() {
+            match request {
+                PaxosRequest::Decide(decision) if self.has(Bug::DecisionNotKept) => {
+                    return PaxosReply::Decided(decision);
+                }
+                _ if !request.creates_record() => return PaxosReply::Rejected(Ballot::ZERO),
+                _ => {}
+            }
+        }
+        let entry = node.memory.get_or_insert_default();
+        let reply = entry.record.handle(request, entry.is_prepared, true);
+        if let Some(decision) = entry.record.decision {
+            node.has_applied |= std::mem::take(&mut entry.is_prepared) && decision == Decision::Commit;
+        }
+        node.disk = node.memory;
+        reply
+    }
+
+    fn deliver(&self, state: &mut State, to: usize, body: Body, is_reply_lost: bool) {
+        let node = &mut state.nodes[to];
+        let acceptor = self.acceptors.iter().position(|acceptor| *acceptor == to);
+        match body {
+            Body::Prepare if node.memory.is_none() => {
+                node.memory = Some(Entry { is_prepared: true, ..Entry::default() });
+                node.disk = node.memory;
+                state.prepared |= if is_reply_lost || state.phase == Phase::Ended { 0 } else { bit(to) };
+            }
+            Body::Prepare => {}
+            // Deletions reach the disk later, so a crash may undo them.
+            Body::Cancel | Body::Forget => {
+                let kept =
+                    node.memory.filter(|entry| body == Body::Cancel && entry.record != Default::default());
+                node.memory = kept.map(|entry| Entry { is_prepared: false, ..entry });
+                node.recovery = node.recovery.filter(|_| kept.is_some());
+                node.disk = if is_reply_lost { node.disk } else { node.memory };
+            }
+            Body::FromCoordinator(request) => {
+                match (self.handle(node, request), &mut state.phase, acceptor) {
+                    _ if is_reply_lost => {}
+                    (reply, Phase::Proposing { proposer, .. }, Some(index)) => {
+                        proposer.on_reply(index, Some(reply))
+                    }
+                    (PaxosReply::Decided(_), Phase::Applying { applied, .. }, _) => *applied |= bit(to),
+                    _ => {}
+                }
+            }
+            Body::FromRecovery(from, request) => {
+                match (self.handle(node, request), &mut state.nodes[from].recovery, acceptor) {
+                    _ if is_reply_lost => {}
+                    (PaxosReply::Decided(_), Some(Recovery::Announcing { acknowledged }), _) => {
+                        *acknowledged |= bit(to)
+                    }
+                    (PaxosReply::Rejected(_), ..) => {}
+                    (reply, Some(Recovery::Proposing(proposer)), Some(index)) => {
+                        proposer.on_reply(index, Some(reply))
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// The coordinator persists its intent and its vote.
+    fn propose(&self, state: &mut State) {
+        let node = &mut state.nodes[COORDINATOR];
+        if self.has(Bug::CoordinatorRegistersLate) {
+            node.memory.get_or_insert(Entry { is_prepared: true, ..Entry::default() });
+        }
+        let reply = self.handle(node, PaxosRequest::Commit { is_decisive: false });
+        let mut proposer = Proposer::new(Ballot::ZERO, self.acceptors.len());
+        if let Some(index) = self.acceptors.iter().position(|acceptor| *acceptor == COORDINATOR) {
+            proposer.on_reply(index, Some(reply));
+        }
+        state.counted = state.prepared;
+        state.phase = match reply {
+            PaxosReply::Accepted(_) => Phase::Proposing { proposer, asked: bit(COORDINATOR), learned: None },
+            _ => return self.abort(state),
+        };
+    }
+
+    fn abort(&self, state: &mut State) {
+        state.network.extend(self.each(!bit(COORDINATOR)).map(|node| (node, Body::Cancel)));
+        self.deliver(state, COORDINATOR, Body::Cancel, false);
+        (state.phase, state.outcome) = (Phase::Ended, Some(Decision::Abort));
+    }
+
+    /// The coordinator's next step after it has proposed.
+    fn coordinate(&self, state: &mut State) {
+        match state.phase {
+            Phase::Proposing { mut proposer, asked, learned } => match (learned, proposer.advance()) {
+                (Some(decision), _) | (_, NextStep::Decided(decision)) => {
+                    state.outcome = Some(decision);
+                    let applying = Phase::Applying { is_announced: false, applied: 0 };
+                    state.phase = if decision == Decision::Commit { applying } else { Phase::Ended };
+                }
+                _ => {
+                    let body = Body::FromCoordinator(PaxosRequest::Commit {
+                        is_decisive: proposer.is_one_vote_short(),
+                    });
+                    let voters = if self.has(Bug::DecisionMissed) { state.prepared } else { state.counted };
+                    let unasked = self.each(voters & !asked).filter(|node| self.acceptors.contains(node));
+                    state.network.extend(unasked.map(|node| (node, body)));
+                    state.phase = Phase::Proposing { proposer, asked: voters, learned };
+                }
+            },
+            Phase::Applying { applied, .. } if applied & state.counted == state.counted => {
+                state.network.extend(self.each(state.counted).map(|node| (node, Body::Forget)));
+                state.phase = Phase::Ended;
+            }
+            Phase::Applying { is_announced: false, applied } => {
+                let body = |node| match state.prepared & bit(node) {
+                    0 => Body::Cancel,
+                    _ => Body::FromCoordinator(PaxosRequest::Decide(Decision::Commit)),
+                };
+                state.network.extend(Vec::from_iter(self.each(u8::MAX).map(|node| (node, body(node)))));
+                state.phase = Phase::Applying { is_announced: true, applied };
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends `request` of the recovery at `from` to `nodes`. The node's own copy is handled at once.
+    fn send(
+        &self,
+        state: &mut State,
+        from: usize,
+        nodes: impl Iterator<Item = usize>,
+        request: PaxosRequest,
+    ) {
+        for to in nodes {
+            let body = Body::FromRecovery(from, request);
+            if to == from {
+                self.deliver(state, to, body, false);
+            } else {
+                state.network.insert((to, body));
+            }
+        }
+    }
+
+    fn announce(&self, state: &mut State, from: usize, decision: Decision) {
+        state.nodes[from].recovery = Some(Recovery::Announcing { acknowledged: 0 });
+        self.send(state, from, self.each(u8::MAX), PaxosRequest::Decide(decision));
+    }
+
+    /// The next step of the recovery at `from`.
+    fn advance(&self, state: &mut State, from: usize) -> Option<()> {
+        let node = &mut state.nodes[from];
+        match (node.recovery.as_mut()?, node.memory?.record.decision) {
+            (Recovery::Proposing(_), Some(decision)) => self.announce(state, from, decision),
+            (Recovery::Proposing(proposer), None) => match proposer.advance() {
+                NextStep::Propose { vote, acceptors } => {
+                    let promised = self.each(acceptors).map(|index| self.acceptors[index]);
+                    self.send(state, from, promised, PaxosRequest::Accept(vote));
+                }
+                NextStep::Decided(decision) => self.announce(state, from, decision),
+                NextStep::Pending | NextStep::Failed => return None,
+            },
+            (Recovery::Announcing { acknowledged }, _) => {
+                let needed = if self.has(Bug::ForgottenEarly) { self.nodes / 2 + 1 } else { self.nodes };
+                (acknowledged.count_ones() as usize >= needed).then_some(())?;
+                node.recovery = None;
+                state.network.extend(self.each(u8::MAX).map(|node| (node, Body::Forget)));
+            }
+        }
+        Some(())
+    }
+
+    /// Whether a node has applied the transaction, or its client is told that it is committed.
+    fn is_visible(state: &State) -> bool {
+        state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
+    }
+
+    /// Once any of it is visible, a majority of each key's replicas has applied it or blocks the key with an intent.
+    fn is_atomic(&self, state: &State) -> bool {
+        let holds = |node: &usize| {
+            let Node { has_applied, memory, disk, .. } = state.nodes[*node];
+            has_applied || [memory, disk].iter().all(|entry| entry.is_some_and(|entry| entry.is_prepared))
+        };
+        let is_held =
+            |replicas: &u8| 2 * self.each(*replicas).filter(holds).count() > replicas.count_ones() as usize;
+        !Transaction::is_visible(state)
+            || state.outcome != Some(Decision::Abort) && self.keys.iter().all(is_held)
+    }
+
+    /// Any node with an intent reaches a decision with any majority of the acceptors, and that decision preserves atomicity.
+    fn is_recoverable(&self, state: &State) -> bool {
+        let count = self.acceptors.len();
+        let majorities = (0..1_u8 << count).filter(|set| set.count_ones() as usize == count / 2 + 1);
+        let is_in_doubt = |node: &usize| state.nodes[*node].memory.is_some_and(|entry| entry.is_prepared);
+        let recovers = |majority: u8| {
+            let (mut state, ballot) = (state.clone(), Ballot { round: u32::MAX, node: 0 });
+            let (mut proposer, mut request) = (Proposer::new(ballot, count), PaxosRequest::Promise(ballot));
+            let decision = loop {
+                for index in self.each(majority) {
+                    proposer
+                        .on_reply(index, Some(self.handle(&mut state.nodes[self.acceptors[index]], request)));
+                }
+                match proposer.advance() {
+                    NextStep::Propose { vote, .. } => request = PaxosRequest::Accept(vote),
+                    NextStep::Decided(decision) => break decision,
+                    NextStep::Pending | NextStep::Failed => return false,
+                }
+            };
+            state.nodes.iter_mut().for_each(|node| _ = self.handle(node, PaxosRequest::Decide(decision)));
+            self.is_atomic(&state)
+        };
+        !self.each(u8::MAX).any(|node| is_in_doubt(&node)) || majorities.into_iter().all(recovers)
+    }
+}
+
+impl Model for Transaction {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut nodes = vec![Node::default(); self.nodes];
+        if !self.has(Bug::CoordinatorRegistersLate) {
+            nodes[COORDINATOR].memory = Some(Entry { is_prepared: true, ..Entry::default() });
+        }
+        let network = self.each(!bit(COORDINATOR)).map(|node| (node, Body::Prepare)).collect();
+        let (phase, prepared) = (Phase::Preparing, bit(COORDINATOR));
+        vec![State { nodes, network, phase, prepared, counted: 0, outcome: None, recoveries: 0 }]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        for &(to, body) in &state.network {
+            actions.extend([false, true].map(|is_reply_lost| Action::Deliver { to, body, is_reply_lost }));
+        }
+        let has_majority =
+            |replicas: &u8| 2 * (replicas & state.prepared).count_ones() > replicas.count_ones();
+        match state.phase {
+            Phase::Preparing if self.keys.iter().all(has_majority) => {
+                actions.extend([Action::Propose, Action::Abort])
+            }
+            Phase::Preparing => actions.push(Action::Abort),
+            Phase::Ended => {}
+            _ => actions.push(Action::Coordinate),
+        }
+        for (index, node) in state.nodes.iter().enumerate() {
+            actions.extend([Action::Crash(index), Action::Advance(index)]);
+            if node.memory.is_some() && state.recoveries < self.recoveries_max {
+                actions.push(Action::Recover(index));
+            }
+            if self.has(Bug::IntentTimesOut) {
+                actions.push(Action::TimeOut(index));
+            }
+        }
+    }
+
+    fn next_state(&self, last: &State, action: Action) -> Option<State> {
+        let mut state = last.clone();
+        match action {
+            Action::Deliver { to, body, is_reply_lost } => {
+                state.network.remove(&(to, body));
+                self.deliver(&mut state, to, body, is_reply_lost);
+            }
+            Action::Abort => self.abort(&mut state),
+            Action::Propose => self.propose(&mut state),
+            Action::Coordinate => self.coordinate(&mut state),
+            Action::Recover(node) => {
+                state.recoveries += 1;
+                let record = state.nodes[node].memory?.record;
+                if let Some(decision) = record.decision {
+                    self.announce(&mut state, node, decision);
+                } else {
+                    let ballot = record.promised.next(node as u64);
+                    state.nodes[node].recovery =
+                        Some(Recovery::Proposing(Proposer::new(ballot, self.acceptors.len())));
+                    self.send(
+                        &mut state,
+                        node,
+                        self.acceptors.iter().copied(),
+                        PaxosRequest::Promise(ballot),
+                    );
+                }
+            }
+            Action::Advance(node) => self.advance(&mut state, node)?,
+            Action::Crash(index) => {
+                let node = &mut state.nodes[index];
+                node.disk.iter_mut().for_each(|entry| entry.is_prepared &= !self.has(Bug::IntentInMemory));
+                (node.memory, node.recovery) = (node.disk, None);
+                if index == COORDINATOR {
+                    state.phase = Phase::Ended;
+                }
+            }
+            Action::TimeOut(node) => self.deliver(&mut state, node, Body::Cancel, false),
+        }
+        if let Phase::Proposing { learned, .. } = &mut state.phase
+            && !self.has(Bug::DecisionMissed)
+        {
+            *learned = learned.or(state.nodes[COORDINATOR].memory.and_then(|entry| entry.record.decision));
+        }
+        if state.phase == Phase::Ended {
+            (state.prepared, state.counted) = (0, 0);
+        }
+        (state != *last).then_some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always("atomic", Transaction::is_atomic),
+            Property::always("recoverable", Transaction::is_recoverable),
+            Property::sometimes("committed and forgotten", |_, state: &State| {
+                state.nodes.iter().all(|node| node.has_applied && node.disk.is_none())
+            }),
+        ]
+    }
+}

@@ -1,0 +1,47 @@
+//! The transaction log: what a node must remember about unfinished transactions across a restart.
+//!
+//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::log), atomically with the rows of
+//! the same batch, and read only at startup.
+
+use std::collections::BTreeMap;
+
+use super::Store;
+use crate::engine::Advance;
+use crate::error::StorageError;
+use crate::family::Family;
+
+impl Store {
+    /// All entries of the transaction log. May touch the disk.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn transaction_log(&self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, StorageError> {
+        let mut log = BTreeMap::new();
+        self.engine.walk_range(Family::Transactions, &[], None, &mut |key, value| {
+            log.insert(key.to_vec(), value.to_vec());
+            Ok(Advance::Next)
+        })?;
+        Ok(log)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MemoryDisk, StoreOptions};
+
+    #[test]
+    fn the_log_survives_a_restart_without_its_deleted_entries() {
+        let disk = MemoryDisk::new();
+        let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
+        let mut batch = store.batch();
+        batch.log(b"a", Some(b"1"));
+        batch.log(b"b", Some(b"2"));
+        store.commit(&mut batch).unwrap();
+        batch.log(b"a", None);
+        store.commit(&mut batch).unwrap();
+        drop(store);
+        let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
+        assert_eq!(store.transaction_log().unwrap(), BTreeMap::from([(b"b".to_vec(), b"2".to_vec())]));
+    }
+}
