@@ -16,7 +16,10 @@ impl ModifyOp {
     /// Whoever was asked first has the row accepted by nobody from now on. What has been accepted shows when the key is read: the
     /// messages of a link keep their order.
     pub(super) fn take_over(&self, cx: &mut Context<'_>) {
-        let (Some(asked_at), key_hash) = (self.taken_over, cx.key.hash64()) else { return };
+        let (Some(asked_at), key_hash) = (self.taken_over.filter(|_| self.seen.is_none()), cx.key.hash64())
+        else {
+            return;
+        };
         cx.shell.take_over(key_hash, asked_at);
         let here = cx.env.config.node;
         for (_, node) in self.replicas.iter().filter(|&(_, node)| node != here) {

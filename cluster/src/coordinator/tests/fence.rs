@@ -72,7 +72,8 @@ fn a_peer_that_has_not_heard_of_a_new_ring_is_led_by_the_former_one_until_a_fenc
     let increment = Modify::Add { delta: 1 };
     bench.forward_from(2, increment, (QUORUM, QUORUM));
     assert!(bench.responses().is_empty(), "it is done here");
-    assert!(!bench.shell.applies.is_empty());
+    assert!(!bench.shell.locks.is_empty());
+    bench.wait(2_000);
     // A peer that knows the new ring never asks this node, and others cannot any more.
     hear(&mut bench, 2);
     bench.wait(1);

@@ -64,15 +64,15 @@ fn increments_that_wait_are_one_and_each_has_its_own_sum() {
     bench.shell.record = Some(value(5, b"9223372036854775800"));
     let first = add(&mut bench, 2);
     let waiting = [add(&mut bench, 3), add(&mut bench, 10), add(&mut bench, -1)];
-    bench.commit(true);
     bench.serve(2, &value(5, b"9223372036854775800"));
+    bench.commit(true);
     let sum = |sum| Outcome::Modified(ModifyReply::Integer(sum));
     assert_eq!(bench.outcome(first), sum(9_223_372_036_854_775_802));
     let held = bench.shell.record.clone().unwrap();
     hand_on(&mut bench);
+    bench.serve(2, &held);
     assert_eq!(bench.shell.applies.len(), 1);
     bench.commit(true);
-    bench.serve(2, &held);
     assert_eq!(bench.outcome(waiting[0]), sum(9_223_372_036_854_775_805));
     assert_eq!(bench.outcome(waiting[1]), Outcome::Refused(ModifyError::Overflow));
     assert_eq!(bench.outcome(waiting[2]), sum(9_223_372_036_854_775_804));
@@ -84,11 +84,10 @@ fn only_what_is_alike_and_of_one_level_is_changed_at_once() {
     add(&mut bench, 1);
     add(&mut bench, 1);
     bench.modify(&Modify::Delete, (QUORUM, QUORUM));
-    // It must not overtake the deletion.
+    // It does not join across the deletion.
     add(&mut bench, 1);
     bench.modify(&Modify::Add { delta: 1 }, (QUORUM, Consistency::All));
-    let key = bench.shell.locks.values_mut().next().unwrap();
-    let waiting = std::iter::from_fn(|| key.pass_on()).count();
+    let waiting = bench.shell.locks.values_mut().flat_map(|key| std::iter::from_fn(|| key.pass_on())).count();
     assert_eq!(waiting, 4);
 }
 

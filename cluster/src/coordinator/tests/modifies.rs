@@ -125,15 +125,14 @@ fn of_a_large_collection_that_is_not_in_memory_a_change_takes_what_it_names() {
 #[test]
 fn a_second_change_of_a_key_waits_for_the_first() {
     let mut bench = Bench::new();
-    bench.shell.record = Some(value(1, b"theirs"));
     let (first, second) = (bench.modify(&SET_NX, LEVELS), bench.modify(&SET_NX, LEVELS));
-    assert_eq!(bench.shell.sent.len(), 1);
-    let asked = bench.shell.sent[0].to.0;
-    bench.serve(asked, &value(1, b"theirs"));
+    assert_eq!(bench.requests(2).len(), 1);
+    [2, 3].into_iter().for_each(|node| bench.serve(node, &Record::ABSENT));
+    bench.commit(true);
     assert!(!bench.is_open(first) && bench.is_open(second));
-    let (op, hash) = bench.shell.handed_on.remove(0);
-    bench.core.locked(&mut bench.shell, bench.now, op, hash);
-    bench.serve(asked, &value(1, b"theirs"));
+    bench.hand_locks_on();
+    let (asked, held) = (bench.shell.sent.last().unwrap().to.0, bench.shell.record.clone().unwrap());
+    bench.serve(asked, &held);
     assert_eq!(bench.outcome(second), Outcome::Modified(ModifyReply::Nil));
     assert!(bench.shell.locks.is_empty());
 }

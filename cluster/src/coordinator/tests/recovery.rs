@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gyre_storage::{KeyRef, Record};
+use gyre_storage::{Hlc, KeyRef, Record, Store};
 
 use super::transactions::{COMMITTED, id, part};
 use super::{Bench, ONE, QUORUM, timeout};
@@ -12,6 +12,7 @@ use crate::message::{Levels, Message, Reason, RequestId};
 use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::purge::kept::{self, Keeper};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 
 const FIRST: Ballot = Ballot { round: 1, node: 1 };
@@ -223,6 +224,18 @@ fn an_intent_in_doubt_fails_a_strict_read_and_is_ignored_by_a_sloppy_one() {
         };
         assert_eq!(bench.responses(), [expected]);
     }
+}
+
+#[test]
+fn no_tombstone_is_purged_that_is_newer_than_the_rows_of_an_intent() {
+    let (bench, store) = (prepared(), Store::in_memory());
+    let keeper = Keeper { node: NodeId(1), actor: 11 };
+    let floor = || kept::floor(&store, &bench.core.env.ring, keeper, Hlc(u64::MAX), Hlc::ZERO).unwrap();
+    assert_eq!(floor(), Hlc(u64::MAX));
+    let mut batch = store.batch();
+    bench.shell.log.iter().for_each(|(key, value)| batch.log(key, Some(value)));
+    store.commit(&mut batch).unwrap();
+    assert_eq!(floor(), super::ASKED_AT);
 }
 
 #[test]

@@ -205,7 +205,7 @@ fn nobody_waits_in_a_circle() {
         let mut bench =
             Bench::with(3, |replicas| (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3));
         // This node leads a change itself, since it takes others for dead.
-        bench.forward_from(2, Modify::Delete, (Consistency::Quorum, Consistency::Quorum));
+        bench.forward_from(2, Modify::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         propose(&mut bench, &Record::ABSENT, false);
         let refused = bench.responses().iter().filter(|response| **response == APART).count();
         assert_eq!(refused, 1 - others, "who comes first waits, the others do not");

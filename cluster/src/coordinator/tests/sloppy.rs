@@ -300,7 +300,7 @@ fn a_stand_in_leads_a_read_modify_write_only_when_no_replica_is_alive() {
     let tag = bench.modify(&ADD, (QUORUM, QUORUM));
     let lead = walk[3];
     if lead == NodeId(1) {
-        assert_eq!(bench.shell.applies.len(), 1);
+        assert!(!bench.shell.locks.is_empty());
     } else {
         assert!(matches!(bench.requests(lead.0)[..], [(_, Message::Modify { .. })]));
     }
@@ -308,6 +308,26 @@ fn a_stand_in_leads_a_read_modify_write_only_when_no_replica_is_alive() {
     let levels = Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Strict };
     let tag = bench.modify(&ADD, levels);
     assert_eq!(bench.outcome(tag), unavailable(2, 0));
+}
+
+#[test]
+fn a_node_that_has_just_started_or_thawed_does_not_replace_a_majority_by_fallbacks() {
+    for has_thawed in [false, true] {
+        let (mut bench, walk) = with(|replicas| replicas[0] == NodeId(1));
+        if has_thawed {
+            bench.wait(300);
+        } else {
+            bench.core.env.peers.settled_at = None;
+        }
+        bench.wait(if has_thawed { 6_000 } else { 300 });
+        bench.down(walk[1].0);
+        bench.down(walk[2].0);
+        let tag = bench.modify(&ADD, (QUORUM, QUORUM));
+        assert_eq!(bench.outcome(tag), unavailable(2, 1));
+        (0..10).for_each(|_| bench.wait(300));
+        let tag = bench.modify(&ADD, (QUORUM, QUORUM));
+        assert!(bench.is_open(tag));
+    }
 }
 
 /// A peer that sees all replicas down asks this node, which is a replica of nothing and sees them all.
