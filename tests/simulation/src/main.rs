@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use gyre_simulation::{
-    Failure, Mutation, Options, Report, crash, freeze, grow, replay_command, run_seeds, split,
+    Failure, Mutation, Options, Report, crash, freeze, grow, replay_command, run_seed, run_seeds, split,
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
-                     [--mutation NAME] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
+                     [--mutation NAME] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
 /// How often progress is shown, in seeds.
 const PROGRESS: u64 = 50;
 
@@ -20,6 +20,8 @@ struct Arguments {
     threads: usize,
     options: Options,
     scene: Option<Scene>,
+    /// Whether to run all seeds, on one thread, instead of stopping at the first failure.
+    keeps_going: bool,
 }
 
 /// A case that is always the same but for its seed.
@@ -47,9 +49,14 @@ fn main() -> ExitCode {
             println!("{finished} seeds well, seed {seed} among the last, {:.0?}", started.elapsed());
         }
     };
-    let Arguments { seeds, threads, options, scene } = arguments;
+    let Arguments { seeds, threads, options, scene, keeps_going } = arguments;
     if let Some(scene) = scene {
-        return play(scene, seeds, options.nodes);
+        return run_each(seeds, keeps_going, |seed| {
+            play(scene, seed, options.nodes).map(|report| println!("{report}"))
+        });
+    }
+    if keeps_going {
+        return run_each(seeds, true, |seed| run_seed(seed, options).map(|report| done(seed, &report)));
     }
     match run_seeds(seeds, options, threads, done) {
         Ok(report) => {
@@ -66,31 +73,40 @@ fn main() -> ExitCode {
     }
 }
 
-/// Plays `scene`, one seed after the other.
-fn play(scene: Scene, seeds: std::ops::Range<u64>, nodes: Option<usize>) -> ExitCode {
+/// Runs `seeds` in order and prints each failure. Stops at the first failure unless `keeps_going`.
+fn run_each(
+    seeds: std::ops::Range<u64>,
+    keeps_going: bool,
+    run: impl Fn(u64) -> Result<(), Failure>,
+) -> ExitCode {
+    let mut failed = Vec::new();
     for seed in seeds {
-        let report: Result<String, Failure> = match scene {
-            Scene::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
-            Scene::Freeze => freeze(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
-            Scene::Crash => crash(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
-            Scene::Grow => grow(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
-        };
-        match report {
-            Ok(report) => println!("{report}"),
-            Err(failure) => {
-                eprintln!("seed {seed} failed: {}", failure.what);
-                return ExitCode::FAILURE;
-            }
+        let Err(failure) = run(seed) else { continue };
+        eprintln!("seed {seed} failed: {}", failure.what);
+        failed.push(seed);
+        if !keeps_going {
+            break;
         }
     }
-    ExitCode::SUCCESS
+    println!("failed seeds: {failed:?}");
+    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs one seed of `scene` and returns its report as text.
+fn play(scene: Scene, seed: u64, nodes: Option<usize>) -> Result<String, Failure> {
+    match scene {
+        Scene::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
+        Scene::Freeze => freeze(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
+        Scene::Crash => crash(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
+        Scene::Grow => grow(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
+    }
 }
 
 fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let mut values = BTreeMap::new();
     let mut words = words;
     let (mut scene, mut is_purging, mut is_changing, mut is_tracking) = (None, false, false, false);
-    let mut is_transacting = false;
+    let (mut is_transacting, mut keeps_going) = (false, false);
     while let Some(name) = words.next() {
         match name.as_str() {
             "--split" => scene = Some(Scene::Split),
@@ -101,16 +117,13 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--ring" => is_changing = true,
             "--copies" => is_tracking = true,
             "--transactions" => is_transacting = true,
-            _ => {}
+            "--keep-going" => keeps_going = true,
+            "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation" => {
+                let value = words.next().ok_or_else(|| format!("{name} needs a value"))?;
+                values.insert(name, value);
+            }
+            _ => return Err(format!("unknown option {name}")),
         }
-        if ["--split", "--freeze", "--crash", "--grow", "--purge", "--ring", "--copies", "--transactions"]
-            .contains(&name.as_str())
-        {
-            continue;
-        }
-        let known = ["--seeds", "--from", "--seed", "--nodes", "--hours", "--threads", "--mutation"];
-        let value = words.next().filter(|_| known.contains(&name.as_str()));
-        values.insert(name.clone(), value.ok_or_else(|| format!("what is {name}?"))?);
     }
     let seed: Option<u64> = number(&values, "--seed")?;
     let from: u64 = number(&values, "--from")?.unwrap_or(0);
@@ -130,6 +143,7 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
         threads: number(&values, "--threads")?.unwrap_or(cores),
         options,
         scene,
+        keeps_going,
     })
 }
 
