@@ -86,6 +86,9 @@ struct Counts {
     databases: Vec<Vec<Tally>>,
     /// Under which deletion horizons keys are counted.
     horizons: Arc<Vec<Version>>,
+    /// A superset of the slots whose count is inexact or includes expiring keys. [`Census::in_doubt`] examines only
+    /// these, and removes the others.
+    candidates: SlotSet,
 }
 
 /// A count that has begun: the slots, and how often each had changed.
@@ -171,7 +174,7 @@ impl Census {
     /// A census that has counted nothing yet.
     pub(crate) fn new(horizons: Arc<Vec<Version>>) -> Census {
         let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
-        Census(Mutex::new(Counts { slots, databases: Vec::new(), horizons }))
+        Census(Mutex::new(Counts { slots, databases: Vec::new(), horizons, candidates: SlotSet::all() }))
     }
 
     /// There is no key.
@@ -183,7 +186,9 @@ impl Census {
 
     /// Everything must be counted anew.
     pub(crate) fn forget(&self) {
-        self.0.lock().slots.iter_mut().for_each(|slot| slot.doubt(Known::Not));
+        let mut counts = self.0.lock();
+        counts.slots.iter_mut().for_each(|slot| slot.doubt(Known::Not));
+        counts.candidates = SlotSet::all();
     }
 
     /// Takes in what has become of keys, as it looks under `horizons`.
@@ -221,6 +226,7 @@ impl Census {
             }
         }
         counts.horizons = horizons;
+        counts.candidates = SlotSet::all();
         // Whatever was in doubt before is gone as well if nothing is left at all.
         let is_empty = known == Known::Exactly && counts.databases.iter().all(Vec::is_empty);
         for slot in &mut counts.slots {
@@ -233,13 +239,16 @@ impl Census {
 
     /// The slots among `slots` that were never counted, and those whose count may be wrong.
     pub(crate) fn in_doubt(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
-        let counts = self.0.lock();
+        let mut counts = self.0.lock();
         let (mut uncounted, mut doubtful) = (SlotSet::default(), SlotSet::default());
-        for slot in slots.iter() {
+        let mut candidates = counts.candidates.clone();
+        candidates.keep(slots);
+        for slot in candidates.iter() {
             match counts.known(slot, now) {
                 Known::Not => uncounted.insert(slot),
                 Known::Roughly => doubtful.insert(slot),
-                Known::Exactly => {}
+                Known::Exactly if counts.has_expiring(slot) => {}
+                Known::Exactly => drop(counts.candidates.remove(slot)),
             }
         }
         (uncounted, doubtful)
@@ -316,6 +325,7 @@ impl Census {
 
 impl Counts {
     fn tally_mut(&mut self, slot: Slot, db: u8) -> Option<&mut Tally> {
+        self.candidates.insert(slot);
         let db = usize::from(db);
         if self.databases.len() <= db {
             self.databases.resize_with(db + 1, Vec::new);
@@ -354,6 +364,11 @@ impl Counts {
         let tallies = self.databases.iter_mut().filter_map(|tallies| tallies.get_mut(usize::from(slot)));
         tallies.for_each(|tally| *tally = Tally::default());
         true
+    }
+
+    fn has_expiring(&self, slot: Slot) -> bool {
+        let mut tallies = self.databases.iter().filter_map(|tallies| tallies.get(usize::from(slot)));
+        tallies.any(|tally| tally.expiring > 0)
     }
 
     fn known(&self, slot: Slot, now: UnixMillis) -> Known {

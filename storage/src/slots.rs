@@ -90,6 +90,7 @@ impl SlotSet {
     }
 
     /// Adds `slot`.
+    #[inline]
     pub fn insert(&mut self, slot: Slot) {
         if let Some(word) = self.0.get_mut(usize::from(slot) / 64) {
             *word |= 1 << (slot % 64);
@@ -105,6 +106,7 @@ impl SlotSet {
         was_in
     }
 
+    #[inline]
     pub fn contains(&self, slot: Slot) -> bool {
         self.0.get(usize::from(slot) / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
@@ -141,22 +143,34 @@ impl SlotSet {
 
     /// The slots, ascending.
     pub fn iter(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.0.iter().enumerate().flat_map(|(index, &word)| {
-            let first = Slot::try_from(index * 64).unwrap_or(SLOTS);
-            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| first + bit)
-        })
+        self.iter_from(0)
+    }
+
+    /// The slots from `first` on, ascending. Skips empty words of the bitmap.
+    pub fn iter_from(&self, first: Slot) -> impl Iterator<Item = Slot> + '_ {
+        std::iter::successors(self.find(first, true), |&slot| self.find(slot + 1, true))
+    }
+
+    /// The first slot from `first` on that is in the set (`is_member`) or not in it.
+    #[inline]
+    fn find(&self, first: Slot, is_member: bool) -> Option<Slot> {
+        let flip = if is_member { 0 } else { u64::MAX };
+        let mut index = usize::from(first) / 64;
+        let mut word = (self.0.get(index)? ^ flip) & (u64::MAX << (first % 64));
+        while word == 0 {
+            index += 1;
+            word = self.0.get(index)? ^ flip;
+        }
+        Slot::try_from(index * 64 + word.trailing_zeros() as usize).ok()
     }
 
     /// The longest runs of neighbours, ascending.
     pub fn runs(&self) -> Vec<SlotRun> {
-        let mut runs: Vec<SlotRun> = Vec::new();
-        for slot in self.iter() {
-            match runs.last_mut() {
-                Some(run) if run.last + 1 == slot => run.last = slot,
-                _ => runs.push(SlotRun { first: slot, last: slot }),
-            }
-        }
-        runs
+        let run_from = |from: Slot| {
+            let first = self.find(from, true)?;
+            Some(SlotRun { first, last: self.find(first, false).unwrap_or(SLOTS) - 1 })
+        };
+        std::iter::successors(run_from(0), |run| run_from(run.last + 1)).collect()
     }
 }
 
@@ -181,6 +195,8 @@ mod tests {
             slots.iter().for_each(|&slot| set.insert(slot));
             prop_assert_eq!(set.iter().collect::<Vec<_>>(), slots.iter().copied().collect::<Vec<_>>());
             prop_assert!(SlotSet::of(&set.runs()) == set);
+            prop_assert!(set.runs().windows(2).all(|pair| pair[0].last + 1 < pair[1].first));
+            prop_assert!(set.iter_from(1_000).eq(slots.range(1_000..).copied()));
             prop_assert_eq!(set.len(), slots.len());
             prop_assert!(SlotSet::from_bytes(&set.to_bytes()).as_ref() == Some(&set));
             prop_assert!(SlotSet::from_bytes(&set.to_bytes()[1..]).is_none());
@@ -193,6 +209,7 @@ mod tests {
             let run = SlotRun { first, last };
             assert_eq!(SlotRun::touching(run.prefixes()), Some(run));
         }
+        assert_eq!(SlotSet::all().runs(), [SlotRun { first: 0, last: SLOTS - 1 }]);
         let all = SlotRun { first: 0, last: SLOTS - 1 }.prefixes();
         assert_eq!((all.from, all.end), (0, crate::scan::PREFIX_END));
         assert_eq!(SlotRun::touching(PrefixRange { from: 5, end: 5 }), None);

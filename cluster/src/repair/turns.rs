@@ -33,7 +33,7 @@ impl Turns {
     pub(super) fn take(self, left: &mut SlotSet, slots_max: usize) -> SlotSet {
         let mut taken = SlotSet::default();
         for block in self.blocks() {
-            let slots = (block * BLOCK..(block + 1) * BLOCK).filter(|&slot| left.contains(slot));
+            let slots = left.iter_from(block * BLOCK).take_while(|&slot| slot < (block + 1) * BLOCK);
             slots.take(slots_max).for_each(|slot| taken.insert(slot));
             if !taken.is_empty() {
                 break;

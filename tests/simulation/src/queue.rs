@@ -25,7 +25,8 @@ pub(crate) struct Queue<E> {
 struct Scheduled<E> {
     at: Micros,
     sequence: u64,
-    event: E,
+    /// Boxed, because the heap moves its entries and events are large.
+    event: Box<E>,
 }
 
 impl<E> Queue<E> {
@@ -46,7 +47,7 @@ impl<E> Queue<E> {
     /// Lets `event` happen at `at`, or now if that has passed.
     pub(crate) fn at(&mut self, at: Micros, event: E) {
         self.sequence += 1;
-        self.heap.push(Scheduled { at: at.max(self.now), sequence: self.sequence, event });
+        self.heap.push(Scheduled { at: at.max(self.now), sequence: self.sequence, event: Box::new(event) });
     }
 
     /// The next event, unless it comes after `end`: then time goes on to `end`.
@@ -59,7 +60,7 @@ impl<E> Queue<E> {
         self.now = at;
         self.fold(at);
         self.fold(sequence);
-        Some(event)
+        Some(*event)
     }
 
     /// Adds `word` to the hash of what has happened.
