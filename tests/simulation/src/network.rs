@@ -185,9 +185,12 @@ impl Network {
             return false;
         }
         self.sent.count(message);
+        // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one. A rejected
+        // compare-and-set (`Change`) is a promise that the row was not stored, which a second copy would break.
         let may_repeat = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
-            Message::Modify { .. } | Message::KeepHint { .. } | Message::Prepare { .. } => false,
+            Message::Modify { .. } | Message::Change { .. } => false,
+            Message::KeepHint { .. } | Message::Prepare { .. } => false,
             _ => true,
         };
         let packet = packet(link, connection, false, message, clock);
