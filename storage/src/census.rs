@@ -89,6 +89,8 @@ struct Counts {
     /// A superset of the slots whose count is inexact or includes expiring keys. [`Census::in_doubt`] examines only
     /// these, and removes the others.
     candidates: SlotSet,
+    /// The time by which slots were last removed from `candidates`. If the clock goes back, all are candidates again.
+    examined_at: UnixMillis,
 }
 
 /// A count that has begun: the slots, and how often each had changed.
@@ -174,7 +176,8 @@ impl Census {
     /// A census that has counted nothing yet.
     pub(crate) fn new(horizons: Arc<Vec<Version>>) -> Census {
         let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
-        Census(Mutex::new(Counts { slots, databases: Vec::new(), horizons, candidates: SlotSet::all() }))
+        let (candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
+        Census(Mutex::new(Counts { slots, databases: Vec::new(), horizons, candidates, examined_at }))
     }
 
     /// There is no key.
@@ -241,6 +244,9 @@ impl Census {
     pub(crate) fn in_doubt(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
         let mut counts = self.0.lock();
         let (mut uncounted, mut doubtful) = (SlotSet::default(), SlotSet::default());
+        if now < std::mem::replace(&mut counts.examined_at, now) {
+            counts.candidates = SlotSet::all();
+        }
         let mut candidates = counts.candidates.clone();
         candidates.keep(slots);
         for slot in candidates.iter() {
@@ -361,6 +367,7 @@ impl Counts {
             return false;
         };
         (state.known, state.as_of) = (Known::Exactly, as_of);
+        self.candidates.insert(slot);
         let tallies = self.databases.iter_mut().filter_map(|tallies| tallies.get_mut(usize::from(slot)));
         tallies.for_each(|tally| *tally = Tally::default());
         true
@@ -372,9 +379,16 @@ impl Counts {
     }
 
     fn known(&self, slot: Slot, now: UnixMillis) -> Known {
-        let known = self.slots.get(usize::from(slot)).map_or(Known::Not, |state| state.known);
+        let Some(&SlotState { known, as_of, .. }) = self.slots.get(usize::from(slot)) else {
+            return Known::Not;
+        };
         let mut tallies = self.databases.iter().filter_map(|tallies| tallies.get(usize::from(slot)));
-        if tallies.any(|tally| tally.is_in_doubt(now)) { known.min(Known::Roughly) } else { known }
+        // A count as of a later time omits keys that are live now: the clock has been set back since.
+        if now < as_of || tallies.any(|tally| tally.is_in_doubt(now)) {
+            known.min(Known::Roughly)
+        } else {
+            known
+        }
     }
 }
 

@@ -64,6 +64,22 @@ fn what_memory_knows_is_counted_without_reading_a_row() {
     assert_eq!(disk.rows_read(), reads);
 }
 
+/// Simulation seed 1365 with three nodes.
+#[test]
+fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
+    let disk = MemoryDisk::new();
+    set(&open(&disk, 8 << 20), 0..1, 1);
+    let store = open(&disk, 8 << 20);
+    let ahead = UnixMillis(NOW.0 + 3_600_000);
+    assert_eq!(store.count_keys(&SlotSet::all(), ahead).unwrap()[0].keys, 1);
+    assert!(!store.settle_counts(ahead, usize::MAX).unwrap());
+    let (mut batch, expiry) = (store.batch(), Some(UnixMillis(NOW.0 + 1_000)));
+    let key = KeyRef::new(0, b"expiring");
+    batch.push(&Row { key, cell: Cell::Register, version: version(2), expiry, body: Body::Value(b"v") });
+    store.commit(&mut batch).unwrap();
+    assert_eq!(keys(&store), 2);
+}
+
 /// Rows may come in any order: the counter that counts on the second deletion comes before that.
 #[test]
 fn a_counter_that_counts_on_what_is_to_come_counts_as_nothing() {
