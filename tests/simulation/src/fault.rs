@@ -324,6 +324,10 @@ impl World {
         let now = self.env.queue.now();
         let wanted = self.env.random.below(2 * most) as i64 - most as i64;
         let change = wanted - self.nodes[node].clock.ahead(now);
+        if self.nodes[node].clock.ahead(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
+            // The jump may correct the clock, but peers still hold measurements of the wrong one.
+            self.clock_right_at[node] = Some(now);
+        }
         self.nodes[node].clock.jump(now, change);
         self.later(length, FaultEvent::SetClock(node));
     }
