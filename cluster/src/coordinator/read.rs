@@ -402,7 +402,8 @@ impl ReadRound {
         self.phase = ReadPhase::Resolve;
         for index in 0..self.replicas.len() {
             let Some(&ReplicaAnswer::Digest(digest)) = self.answers.get(index) else { continue };
-            match first.as_ref().filter(|first| first.digest() == digest) {
+            // The digest of a collection omits element tombstones, which the merge needs.
+            match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
                 Some(first) => self.set(index, ReplicaAnswer::Record(first.clone())),
                 // It is not repaired, and need not say twice that it has nothing.
                 None if self.replicas.is_beyond(index) && digest == Record::ABSENT.digest() => {

@@ -108,6 +108,39 @@ fn a_large_collection_is_sent_only_to_who_wants_all_of_it() {
     }
 }
 
+/// Simulation seed 1409 with three nodes.
+#[test]
+fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
+    let element = |at, hlc, is_removed| {
+        let (place, mut patch) = (Place { kind: Kind::Hash, at }, Patch::default());
+        patch.put(place, b"field", b"value");
+        let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), version(hlc));
+        let (cell, body) = if is_removed {
+            (Cell::Element { place }, Body::Tombstone)
+        } else {
+            (Cell::Patch, Body::Value(&patch))
+        };
+        Record::of_row(&Row { key, cell, version, expiry: None, body })
+    };
+    let missed_both = element(1, 1, false);
+    let missed_removal = missed_both.merge(&element(2, 2, false));
+    let current = missed_removal.merge(&element(2, 3, true));
+    assert_eq!(missed_both.digest(), current.digest());
+    let mut bench = Bench::new();
+    bench.shell.record = Some(missed_both);
+    let tag = bench.read(ALL);
+    // Digests, records, repairs.
+    for _ in 0..3 {
+        for (node, record) in [(2, &current), (3, &missed_removal)] {
+            if !bench.requests(node).is_empty() {
+                bench.serve(node, record);
+            }
+        }
+    }
+    bench.commit(true);
+    assert_eq!(bench.outcome(tag), Outcome::Record(current));
+}
+
 #[test]
 fn a_replica_that_lags_is_repaired_before_the_answer() {
     let mut bench = Bench::new();
