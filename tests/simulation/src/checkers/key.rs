@@ -40,6 +40,9 @@ pub(crate) struct KeyWatch {
     pub(super) settled: Vec<Version>,
     /// The sum of all increments that were ever asked for.
     pub(super) asked: i64,
+    /// Whether all writes so far were STRICT and no replica has lost rows. Read-modify-writes are then serial under
+    /// every fault.
+    pub(super) is_strict: bool,
     pub(super) log: LogWatch,
     pub(super) lock: LockWatch,
     pub(super) order: OrderWatch,

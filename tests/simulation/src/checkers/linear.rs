@@ -73,7 +73,8 @@ impl LinearWatch {
             // Nothing was sent.
             self.calls.remove(&operation.tag.0);
         }
-        let (Some(call), Some(at)) = (self.calls.get_mut(&operation.tag.0), operation.ended_at) else {
+        let call = self.calls.get_mut(&operation.tag.0).filter(|_| !self.is_over);
+        let (Some(call), Some(at)) = (call, operation.ended_at) else {
             return;
         };
         let answer = match (operation.action, outcome) {
@@ -95,9 +96,9 @@ impl LinearWatch {
         call.end = Some((at, answer));
     }
 
-    /// What happens from now on cannot be judged.
+    /// Ends the history. The part before the loss is still checked; open operations keep an unknown outcome.
     pub(crate) fn rows_lost(&mut self) {
-        (self.is_over, self.calls) = (true, BTreeMap::new());
+        self.is_over = true;
     }
 
     /// Judges all of it. Answers how many operations were judged: fewer than there are if the search was given up.

@@ -113,6 +113,7 @@ impl Checkers {
                 durable: Version::ZERO,
                 held_twice: Version::ZERO,
                 asked: 0,
+                is_strict: true,
                 log: LogWatch::default(),
                 lock: LockWatch::default(),
                 order: OrderWatch::default(),
@@ -187,6 +188,7 @@ impl Checkers {
         let is_binding = self.is_serial || operation.levels.quorums == Quorums::Strict;
         let key = &mut self.keys[operation.key];
         operation.is_binding = is_binding;
+        key.is_strict &= operation.action.is_read() || operation.levels.quorums == Quorums::Strict;
         if is_binding {
             let needed = operation.levels.read.needed(key.held.replicas());
             operation.floor = key.held.seen_by(needed);
@@ -273,7 +275,8 @@ impl Checkers {
             other => return Err(format!("{operation} ended in {other:?}")),
         }
         key.ended(operation);
-        if self.is_serial { key.serial(operation, outcome) } else { Ok(()) }
+        let is_serial = self.is_serial || key.is_strict && operation.is_promise();
+        if is_serial { key.serial(operation, outcome) } else { Ok(()) }
     }
 
     /// A replica of `key` has lost rows. `records` gives what each replica holds now, `anywhere` what each node holds.
@@ -299,6 +302,7 @@ impl Checkers {
             watch.elements.rows_lost(records, anywhere, promised_by(loss, fsync), places)?;
         }
         watch.linear.rows_lost();
+        watch.is_strict = false;
         watch.held.cap(records);
         watch.settled.clear();
         if loss == Loss::Disk {

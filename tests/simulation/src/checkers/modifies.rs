@@ -1,5 +1,5 @@
-//! What must hold of read-modify-writes: always that none is done twice; that they are serial only while every node
-//! agrees on a key's first live replica, which in the simulation is while nothing fails.
+//! Checks of read-modify-writes. None is ever executed twice. They are serial under STRICT until a replica loses rows,
+//! and under SLOPPY until the first fault.
 
 use std::collections::BTreeMap;
 
