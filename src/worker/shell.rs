@@ -294,7 +294,7 @@ impl coordinator::Shell for Shell {
     }
 
     fn accepts_rows(&self) -> bool {
-        self.node.store.poisoned().is_none()
+        self.node.store.accepts_own_cells()
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {

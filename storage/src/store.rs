@@ -488,7 +488,8 @@ impl Store {
         self.engine.release();
         let disk = self.room.look(self.engine.space(), Some(reserve));
         // Also within the reserve: deletions must go on, or no room would ever come of them.
-        if self.room.is_refused() && disk.has_room_to_open() && self.write_again().is_ok() {
+        let is_refused = self.room.is_refused() || self.has_refused_rows();
+        if is_refused && disk.has_room_to_open() && self.write_again().is_ok() {
             self.room.set_refused(false);
         }
     }

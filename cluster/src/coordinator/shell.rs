@@ -170,7 +170,7 @@ pub trait Shell {
     /// Whether this node has everything of `slot` that it has ever acknowledged: see [`gyre_storage::Store::is_complete`].
     fn is_complete(&self, slot: Slot) -> bool;
 
-    /// Whether this node's store still accepts rows: not once its disk has failed it.
+    /// Whether this node may write its own cells: see [`gyre_storage::Store::accepts_own_cells`].
     fn accepts_rows(&self) -> bool {
         true
     }

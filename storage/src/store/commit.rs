@@ -76,6 +76,17 @@ impl Store {
         }
     }
 
+    /// Whether this node may write its own counter or sibling cells. It may not while the store is poisoned, or while
+    /// such a row that a full disk rejected is still unwritten: reads do not return that row, other replicas may have
+    /// it, and the cell's next row must descend from it.
+    pub fn accepts_own_cells(&self) -> bool {
+        self.poison.get().is_none() && !self.has_refused_rows()
+    }
+
+    pub(super) fn has_refused_rows(&self) -> bool {
+        !self.refused.lock().is_empty()
+    }
+
     /// Writes what there was no room for.
     pub(super) fn write_refused(&self) -> Result<(), StorageError> {
         let mut refused = self.refused.lock();

@@ -63,6 +63,20 @@ fn failed_fsync_of_a_commit_poisons_under_always() {
     assert!(store.poisoned().is_some());
 }
 
+/// Simulation seed 2489 with three nodes.
+#[test]
+fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
+    let disk = MemoryDisk::new();
+    let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
+    let body = Body::Counter { base: Version::ZERO, sum: 5 };
+    disk.set_room(Some(0));
+    commit(&store, &[Row { cell: Cell::Counter { actor: 7 }, ..row(b"c", 1, body) }]).unwrap_err();
+    assert!(!store.accepts_own_cells());
+    disk.set_room(None);
+    store.maintain(0);
+    assert!(store.accepts_own_cells());
+}
+
 /// Nothing of what is refused is there, nor in the cache's way; and writes return without opening the store anew.
 #[test]
 fn a_full_disk_refuses_writes_until_there_is_room() {

@@ -267,7 +267,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn accepts_rows(&self) -> bool {
-        self.store.poisoned().is_none()
+        self.store.accepts_own_cells()
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
