@@ -10,7 +10,7 @@ use gyre_storage::{Hlc, UnixMillis};
 use super::Coordinator;
 use super::context::{Context, Environment};
 use super::kept::ModifyBuf;
-use super::lead::Former;
+use super::lead::{Failover, Former};
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
 use super::shell::Shell;
 use crate::level::Consistency;
@@ -68,7 +68,7 @@ impl ForwardOp {
     ) -> ForwardOp {
         let is_kept = former == Former::Nobody && modify.value_len() <= KEPT_BYTES_MAX;
         let kept = is_kept.then(|| (ModifyBuf::of(modify), levels));
-        let may_be_done = matches!(former, Former::Silent { .. });
+        let may_be_done = matches!(former, Former::Silent(_));
         ForwardOp { primary, needed, asked_at, kept, may_be_done }
     }
 
@@ -99,9 +99,10 @@ impl Operation for ForwardOp {
                 Action::Lead(Former::Refused(self.primary))
             }
             Content::Refused(reason) => self.fail(reason),
-            Content::Lost if self.may_be_taken_over() => {
-                Action::Lead(Former::Silent { asked_at: self.asked_at })
-            }
+            Content::Lost if self.may_be_taken_over() => Action::Lead(Former::Silent(Failover {
+                former_primary: self.primary,
+                asked_at: self.asked_at,
+            })),
             Content::Lost => self.on_deadline(cx),
             _ => Action::Wait,
         }

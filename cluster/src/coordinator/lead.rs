@@ -31,9 +31,15 @@ pub(crate) enum Former {
     /// It has done nothing.
     Refused(NodeId),
     /// It was asked at this time, has fallen silent, and may have done it.
-    Silent {
-        asked_at: Hlc,
-    },
+    Silent(Failover),
+}
+
+/// The first attempt of a read-modify-write whose primary became unresponsive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Failover {
+    pub(crate) former_primary: NodeId,
+    /// When the command was forwarded to it.
+    pub(crate) asked_at: Hlc,
 }
 
 impl Coordinator {
@@ -91,7 +97,7 @@ impl Coordinator {
         former: Former,
     ) {
         let (replicas, quorum) = self.env.places(key, modify, levels);
-        let taken_over = if let Former::Silent { asked_at } = former { Some(asked_at) } else { None };
+        let taken_over = if let Former::Silent(failover) = former { Some(failover) } else { None };
         let is_serial = !modify.has_context();
         let premature = || self.env.premature_fallback(&replicas, levels, now.mono).filter(|_| is_serial);
         if let Some(failure) = self.overload().or_else(premature) {
@@ -111,10 +117,10 @@ impl Coordinator {
             }
             let op = self.operations.next_id();
             let (request, deadline) = (op.request(0), forward::deadline(&self.env, now, modify));
-            let asked_at = taken_over.unwrap_or_else(|| self.env.asked_at(now));
-            let is_taken_over = taken_over.is_some();
+            let asked_at = taken_over.map_or_else(|| self.env.asked_at(now), |failover| failover.asked_at);
+            let former_primary = taken_over.map(|failover| failover.former_primary);
             let message =
-                Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify: *modify };
+                Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify: *modify };
             if Context::new(&mut self.env, shell, now, op, key).send(primary, &message) {
                 self.env.statistics.forwarded += 1;
                 let needed = replicas.quorum(levels.write).needed();

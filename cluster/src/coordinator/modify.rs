@@ -22,7 +22,7 @@ mod propose;
 mod takeover;
 
 use gyre_storage::siblings::Dot;
-use gyre_storage::{Extent, Hlc, Record, Version};
+use gyre_storage::{Extent, Record, Version};
 
 use self::group::Group;
 pub(crate) use self::group::JoinedOp;
@@ -30,6 +30,7 @@ use self::propose::{Acceptors, Progress, Proposal};
 use super::context::Context;
 use super::forward::Forwarder;
 use super::kept::ModifyBuf;
+use super::lead::Failover;
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
 use super::read::ReadRound;
 use super::replicas::Replicas;
@@ -70,7 +71,7 @@ pub(crate) struct ModifyOp {
     /// Who has forwarded it here, if it was not a client.
     forwarder: Option<Forwarder>,
     /// When another node was asked for it, which has fallen silent and may have done it.
-    taken_over: Option<Hlc>,
+    taken_over: Option<Failover>,
     /// When it began, or last began to read.
     fresh_at: MonoMicros,
     phase: ModifyPhase,
@@ -102,7 +103,7 @@ impl ModifyOp {
         levels: Levels,
         replicas: Replicas,
         forwarder: Option<Forwarder>,
-        taken_over: Option<Hlc>,
+        taken_over: Option<Failover>,
     ) -> AnyOperation {
         AnyOperation::Modify(Box::new(ModifyOp {
             modify: ModifyBuf::of(modify),
@@ -211,6 +212,9 @@ impl ModifyOp {
         if record.newest_version() >= self.version {
             return self.read(cx);
         }
+        let Some(acceptors) = self.acceptors_for(row.cell, acceptors) else {
+            return Action::time_out(self.write_quorum().needed(), 0);
+        };
         self.round = self.round.wrapping_add(1);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
         let asked_at = self.asked_first_at().unwrap_or(self.version.hlc);

@@ -6,6 +6,7 @@ use gyre_storage::{Cell, Extent, KeyRef};
 use super::Coordinator;
 use super::accept::Offer;
 use super::forward::Forwarder;
+use super::lead::Failover;
 use super::operation::{Content, Origin};
 use super::read::apply_rows;
 use super::scan::{PAGE_BYTES_MAX, PREFIX_END};
@@ -70,13 +71,13 @@ impl Coordinator {
                 self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level)
             }
             Message::TakeOver { key_hash, asked_at } => shell.take_over(key_hash, asked_at),
-            Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify } => {
+            Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify } => {
                 let replicas = self.env.led_here(key, &modify, levels).filter(|_| now.wall <= deadline);
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
                 };
                 let forwarder = Some(Forwarder { node: from, deadline, asked_at });
-                let taken_over = is_taken_over.then_some(asked_at);
+                let taken_over = former_primary.map(|former_primary| Failover { former_primary, asked_at });
                 let origin = Origin::Peer { link, request };
                 let modify = (&modify, levels, replicas);
                 self.lead_here(shell, now, (origin, forwarder, taken_over), key, modify);

@@ -117,12 +117,13 @@ impl<'a> Reader<'a> {
             }
             kind::MODIFY => {
                 let (request, deadline) = (self.request()?, UnixMillis(self.u64()?));
-                let (asked_at, is_taken_over) = (Hlc(self.u64()?), self.bool()?);
+                let asked_at = Hlc(self.u64()?);
+                let former_primary = Some(NodeId(self.u64()?)).filter(|node| node.0 != 0);
                 let (read, write) = (self.consistency()?, self.level()?);
                 let levels = Levels { read, write: write.consistency, quorums: write.quorums };
                 let key = self.key()?;
                 let modify = Modify::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
-                Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify }
+                Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify }
             }
             kind::MODIFIED => Message::Modified { request: self.request()?, result: self.modified()? },
             kind::TAKE_OVER => Message::TakeOver { key_hash: self.u64()?, asked_at: Hlc(self.u64()?) },

@@ -67,11 +67,11 @@ impl Message<'_> {
                 put_kind(out, kind::REPAIR, *request);
                 put_key(out, key);
             }
-            Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify } => {
+            Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify } => {
                 put_kind(out, kind::MODIFY, *request);
                 put_u64(out, deadline.0);
                 put_u64(out, asked_at.0);
-                out.push(u8::from(*is_taken_over));
+                put_u64(out, former_primary.map_or(0, |node| node.0));
                 out.push(levels.read.to_byte());
                 out.push(levels.writing().to_byte());
                 put_key(out, key);

@@ -285,8 +285,8 @@ pub enum Message<'a> {
         deadline: UnixMillis,
         /// The sender's clock as it began.
         asked_at: Hlc,
-        /// Another node was asked then, has fallen silent, and may have done it.
-        is_taken_over: bool,
+        /// After a failover, the unresponsive primary that was asked then. It may have executed the command.
+        former_primary: Option<NodeId>,
         /// The levels of its read and its write.
         levels: Levels,
         modify: Modify<'a>,

@@ -132,7 +132,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 key,
                 deadline: UnixMillis(*number),
                 asked_at: Hlc(*id),
-                is_taken_over: expiry.is_none(),
+                former_primary: expiry.is_none().then_some(NodeId(7)),
                 levels,
                 modify: Modify::Append { value, bytes_max: 100 },
             }
@@ -213,7 +213,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 false => Modify::DeleteSiblings { context: &context },
             };
             let (deadline, asked_at) = (UnixMillis(0), Hlc(*number));
-            Message::Modify { request, key, deadline, asked_at, is_taken_over: false, levels, modify }
+            Message::Modify { request, key, deadline, asked_at, former_primary: None, levels, modify }
         }
         34 if *choice => Message::Run { request, bytes: value },
         34 => Message::Prepare { request, bytes: &context },

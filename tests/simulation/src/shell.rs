@@ -115,21 +115,21 @@ impl Shell for SimShell<'_> {
         let distorted;
         let message = match (message, self.env.mutation) {
             (
-                &Message::Modify { request, key, asked_at, is_taken_over, levels, modify, .. },
+                &Message::Modify { request, key, asked_at, former_primary, levels, modify, .. },
                 Some(Mutation::DeadlineIgnored),
             ) => {
                 let deadline = UnixMillis(u64::MAX);
                 distorted =
-                    Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify };
+                    Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
                 &distorted
             }
             (
-                &Message::Modify { request, key, deadline, asked_at, levels, modify, is_taken_over: true },
+                &Message::Modify { request, key, deadline, asked_at, levels, modify, former_primary: Some(_) },
                 Some(Mutation::TakenOverDone),
             ) => {
-                let is_taken_over = false;
+                let former_primary = None;
                 distorted =
-                    Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify };
+                    Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
                 &distorted
             }
             (&Message::Change { request, holds: false, row, .. }, Some(Mutation::ApartIgnored)) => {

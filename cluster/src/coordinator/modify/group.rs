@@ -4,13 +4,14 @@
 //! changes, one after the other, as one row and in one round. So a key that everybody writes costs a commit and a message for each turn,
 //! not for each command, and those that wait need not take turns.
 
-use gyre_storage::{Extent, Hlc, KeyRef, Record, UnixMillis};
+use gyre_storage::{Extent, KeyRef, Record, UnixMillis};
 
 use super::ModifyOp;
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
 use crate::coordinator::forward::Forwarder;
 use crate::coordinator::kept::ModifyBuf;
+use crate::coordinator::lead::Failover;
 use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::shell::{OpId, Shell};
@@ -62,7 +63,7 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        (origin, forwarder, taken_over): (Origin, Option<Forwarder>, Option<Hlc>),
+        (origin, forwarder, taken_over): (Origin, Option<Forwarder>, Option<Failover>),
         key: KeyRef<'_>,
         (modify, levels, replicas): (&Modify<'_>, Levels, Replicas),
     ) {

@@ -66,6 +66,12 @@ impl Acceptors {
         is_majority.then_some(Acceptors { places, hold: true, has_leader: false })
     }
 
+    /// These acceptors without the replica at `index`, if a single one of the rest still decides.
+    pub(super) fn except(self, index: usize) -> Option<Acceptors> {
+        let places = self.places & !bit(index);
+        (places != 0 && !self.hold).then_some(Acceptors { places, ..self })
+    }
+
     /// Whether the leader decides alone.
     pub(super) fn is_nobody(self) -> bool {
         self.places == 0

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use gyre_storage::{Hlc, Record};
+use gyre_storage::{Cell, Hlc, Record};
 
 use super::ModifyOp;
+use super::propose::Acceptors;
 use crate::coordinator::context::Context;
 use crate::coordinator::forward::Forwarder;
+use crate::coordinator::lead::Failover;
 use crate::coordinator::operation::Action;
 use crate::level::Consistency;
 use crate::message::Message;
@@ -16,10 +18,8 @@ impl ModifyOp {
     /// Whoever was asked first has the row accepted by nobody from now on. What has been accepted shows when the key is read: the
     /// messages of a link keep their order.
     pub(super) fn take_over(&self, cx: &mut Context<'_>) {
-        let (Some(asked_at), key_hash) = (self.taken_over.filter(|_| self.seen.is_none()), cx.key.hash64())
-        else {
-            return;
-        };
+        let Some(Failover { asked_at, .. }) = self.taken_over.filter(|_| self.seen.is_none()) else { return };
+        let key_hash = cx.key.hash64();
         cx.shell.take_over(key_hash, asked_at);
         let here = cx.env.config.node;
         for (_, node) in self.replicas.iter().filter(|&(_, node)| node != here) {
@@ -27,9 +27,24 @@ impl ModifyOp {
         }
     }
 
+    /// The `acceptors` that may accept a row of `cell`; `None` if repeating the command is unsafe.
+    ///
+    /// The first attempt may be stored on one replica that the new primary has not read. A newer register row
+    /// supersedes it, but element rows are merged, so the command would take effect twice. With three replicas, the
+    /// one that is neither the old nor the new primary proves that there is no such row, by accepting. With more, the
+    /// row may be on the former primary alone.
+    pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
+        let Some(failover) = self.taken_over.filter(|_| cell != Cell::Register) else {
+            return Some(acceptors);
+        };
+        let former =
+            (0..self.replicas.len()).find(|&index| self.replicas.owner(index) == failover.former_primary);
+        acceptors.except(former?).filter(|_| self.replicas.len() == 3)
+    }
+
     /// Ends it, if `record` may have the very change already, or another replica leads it.
     pub(super) fn elsewhere(&self, cx: &Context<'_>, record: &Record) -> Option<Action> {
-        if self.taken_over.is_some_and(|asked_at| record.newest_version().hlc > asked_at) {
+        if self.taken_over.is_some_and(|failover| record.newest_version().hlc > failover.asked_at) {
             return Some(Action::time_out(self.write_quorum().needed(), 0));
         }
         let is_led_elsewhere = self.is_taken_over(cx);

@@ -286,11 +286,12 @@ impl Bench {
         self.hand_from(node, modify, levels, false);
     }
 
-    /// The same, after another node that was asked at [`ASKED_AT`] has fallen silent if it `is_taken_over`.
+    /// The same, after node 3, which was asked at [`ASKED_AT`], has fallen silent if it `is_taken_over`.
     fn hand_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>, is_taken_over: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, asked_at, levels) = (FORWARDED, ASKED_AT, levels.into());
-        let message = Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify };
+        let former_primary = is_taken_over.then_some(NodeId(3));
+        let message = Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 

@@ -116,7 +116,7 @@ fn a_change_forwarded_to_a_silent_primary_is_led_by_the_next_replica_within_the_
     bench.answer(3, |_, request| Message::Modified { request, result: Ok(ModifyReply::Integer(1)) });
     assert_eq!(bench.outcome(second), Outcome::Modified(ModifyReply::Integer(1)));
     bench.pass(GIVEN_UP_AFTER - SILENT_AFTER);
-    assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { is_taken_over: true, .. })]));
+    assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { former_primary: Some(_), .. })]));
     bench.answer(3, |_, request| Message::Modified { request, result: Ok(ModifyReply::Integer(2)) });
     assert_eq!(bench.outcome(first), Outcome::Modified(ModifyReply::Integer(2)));
 }
@@ -173,8 +173,8 @@ fn forwarded(bench: &mut Bench, request: u64, deadline: UnixMillis) {
     let name = bench.key.clone();
     let key = KeyRef::new(0, name.as_bytes());
     let (request, levels) = (RequestId(request), (ONE, ONE).into());
-    let (asked_at, is_taken_over, modify) = (ASKED_AT, false, Modify::Add { delta: 1 });
-    let message = Message::Modify { request, key, deadline, asked_at, is_taken_over, levels, modify };
+    let (asked_at, former_primary, modify) = (ASKED_AT, None, Modify::Add { delta: 1 });
+    let message = Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
     bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, message);
 }
 

@@ -8,7 +8,7 @@ use super::modifies::SET_NX;
 use super::{ASKED_AT, Bench, FORWARDED, LINK, ONE, QUORUM, timeout, value};
 use crate::level::Consistency;
 use crate::message::{Message, Reason, RequestId};
-use crate::modify::{Modify, ModifyReply};
+use crate::modify::{Modify, ModifyReply, put_command};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 
@@ -23,7 +23,7 @@ fn bench() -> Bench {
 /// Whether `node` is asked to lead; and if so, whether another may have done it.
 fn is_taken_over(bench: &Bench, node: u64) -> Option<bool> {
     match bench.requests(node)[..] {
-        [(_, Message::Modify { is_taken_over, .. })] => Some(is_taken_over),
+        [(_, Message::Modify { former_primary, .. })] => Some(former_primary.is_some()),
         _ => None,
     }
 }
@@ -114,6 +114,22 @@ fn what_may_have_been_done_is_not_done_again() {
     let reason = Reason::Timeout { needed: 2, acked: 0 };
     assert_eq!(bench.responses(), [Message::Failed { request: FORWARDED, reason }]);
     assert!(bench.shell.applies.is_empty() && bench.shell.locks.is_empty());
+}
+
+/// Simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which node 3 would not know.
+#[test]
+fn the_former_primary_does_not_accept_a_repeated_push() {
+    let mut commands = Vec::new();
+    put_command(&mut commands, b"rpush", [&b"job"[..]].into_iter());
+    let mut bench = Bench::new();
+    bench.shell.record = Some(Record::ABSENT);
+    bench.hand_from(2, Modify::Run { commands: &commands }, (QUORUM, QUORUM), true);
+    let reader = bench.shell.sent.last().unwrap().to.0;
+    // The two announcements of the failover have no reply.
+    bench.shell.sent.drain(..2);
+    bench.serve(reader, &Record::ABSENT);
+    assert!(matches!(bench.requests(2)[..], [(_, Message::Change { .. })]));
+    assert!(bench.requests(3).is_empty());
 }
 
 #[test]
