@@ -33,7 +33,18 @@ fn intent(random: &mut Random, plan: &Plan) -> Intent {
         key = plan.keys.iter().position(|key| key.kind == kind).unwrap_or(key);
     }
     let action = action(random, plan.keys[key].kind);
-    Intent { key, action, levels: levels(random, plan.keys[key].kind, action, plan) }
+    let mut levels = levels(random, plan.keys[key].kind, action, plan);
+    if !action.is_read() && is_sequence(key, plan) {
+        let (read, write) = (levels.read.max(QUORUM), levels.write.max(QUORUM));
+        levels = Levels { read, write, quorums: Quorums::Strict };
+    }
+    Intent { key, action, levels }
+}
+
+/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that its replies must be unique.
+/// Every second counter is, except in scenarios that prescribe their levels.
+fn is_sequence(key: usize, plan: &Plan) -> bool {
+    plan.keys[key].kind == Kind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }
 
 fn action(random: &mut Random, kind: Kind) -> Action {

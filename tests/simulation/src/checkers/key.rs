@@ -9,7 +9,7 @@ use gyre_storage::{Place, Record, Slot, UnixMillis, Version, View};
 use super::elements::ElementWatch;
 use super::held::{Floor, Held, count};
 use super::linear::LinearWatch;
-use super::modifies::{LockWatch, LogWatch};
+use super::modifies::{LockWatch, LogWatch, SequenceWatch};
 use super::order::OrderWatch;
 use super::siblings::SiblingWatch;
 use super::{Verdict, ensure};
@@ -40,11 +40,12 @@ pub(crate) struct KeyWatch {
     pub(super) settled: Vec<Version>,
     /// The sum of all increments that were ever asked for.
     pub(super) asked: i64,
-    /// Whether all writes so far were STRICT and no replica has lost rows. Read-modify-writes are then serial under
-    /// every fault.
+    /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows. Read-modify-writes are
+    /// then serial under every fault.
     pub(super) is_strict: bool,
     pub(super) log: LogWatch,
     pub(super) lock: LockWatch,
+    pub(super) sequence: SequenceWatch,
     pub(super) order: OrderWatch,
     pub(super) linear: LinearWatch,
     pub(super) siblings: SiblingWatch,
@@ -258,6 +259,11 @@ impl KeyWatch {
         match (self.kind, operation.action, outcome) {
             (Kind::Log, Action::Append, Outcome::Modified(_)) => self.log.appended(operation),
             (Kind::Log, Action::Get, Outcome::Record(record)) => self.log.must_have_all(record, operation)?,
+            (Kind::Counter, Action::Add { delta }, Outcome::Modified(ModifyReply::Integer(reply)))
+                if self.is_strict =>
+            {
+                self.sequence.incremented(operation, delta, *reply)?;
+            }
             (Kind::Lock, Action::Acquire, Outcome::Modified(ModifyReply::Done)) => {
                 self.lock.acquired(operation)?;
             }

@@ -17,6 +17,7 @@ mod siblings;
 use std::sync::Arc;
 
 use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::message::Levels;
 use gyre_cluster::modify::{ModifyError, ModifyReply};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::ring::Ring;
@@ -33,7 +34,7 @@ use crate::surroundings::Env;
 use elements::ElementWatch;
 use held::Held;
 use linear::LinearWatch;
-use modifies::{LockWatch, LogWatch};
+use modifies::{LockWatch, LogWatch, SequenceWatch};
 use order::OrderWatch;
 use siblings::SiblingWatch;
 
@@ -116,6 +117,7 @@ impl Checkers {
                 is_strict: true,
                 log: LogWatch::default(),
                 lock: LockWatch::default(),
+                sequence: SequenceWatch::default(),
                 order: OrderWatch::default(),
                 linear: LinearWatch::default(),
             }
@@ -188,7 +190,9 @@ impl Checkers {
         let is_binding = self.is_serial || operation.levels.quorums == Quorums::Strict;
         let key = &mut self.keys[operation.key];
         operation.is_binding = is_binding;
-        key.is_strict &= operation.action.is_read() || operation.levels.quorums == Quorums::Strict;
+        let Levels { read, write, quorums } = operation.levels;
+        let is_strict = quorums == Quorums::Strict && read.min(write) >= Consistency::Quorum;
+        key.is_strict &= is_strict || operation.action.is_read();
         if is_binding {
             let needed = operation.levels.read.needed(key.held.replicas());
             operation.floor = key.held.seen_by(needed);

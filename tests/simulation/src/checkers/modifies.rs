@@ -58,6 +58,30 @@ impl LogWatch {
     }
 }
 
+/// A counter whose increments are serial, so that each reserves a range of numbers of its own.
+#[derive(Default)]
+pub(crate) struct SequenceWatch {
+    /// For each reply, the value before the increment and the operation.
+    ranges: BTreeMap<i64, (i64, Tag)>,
+}
+
+impl SequenceWatch {
+    /// An increment by a positive `delta` was acknowledged with `reply`. No other one may have returned the same number,
+    /// or more generally a range that overlaps with `reply - delta + 1..=reply`.
+    pub(crate) fn incremented(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
+        let before = reply - delta;
+        if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {
+            ensure!(
+                *other_before >= reply,
+                "an increment went from {before} to {reply}, and #{} from {other_before} to {other_reply}\n{operation}",
+                other.0
+            );
+        }
+        self.ranges.insert(reply, (before, operation.tag));
+        Ok(())
+    }
+}
+
 /// A key that is set only if it is absent, and deleted by who has set it.
 #[derive(Default)]
 pub(crate) struct LockWatch {
