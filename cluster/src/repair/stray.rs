@@ -5,7 +5,7 @@
 //! It sends all records it holds of such slots to every replica, has every replica mark the slots (so that they compare
 //! them among each other, whatever becomes of this node), and then forgets rows and marks. Replicas take what they lack.
 //! This happens when all replicas of a slot are up, but for those that are to come back empty: these get the rows from the
-//! others. Records in which this node has a counter cell of its own stay, for
+//! others. Records in which this node has a counter or sibling cell of its own stay, for
 //! the reason that handoff leaves them (see [`crate::hints`]); sent again, they do no harm.
 
 use std::time::Duration;
@@ -18,6 +18,7 @@ use super::message::RepairMessage;
 use super::transfer::{Transfers, rest_of};
 use super::work::{Answer, Entry, LISTS_MAX, Want, Work, rows_of};
 use super::{Asker, Effect, Repair, WorkId};
+use crate::hints::goes_on_from;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -193,8 +194,8 @@ impl Repair {
         stray.until = now + STRAY_TIME_MAX;
         let Some(&replica) = stray.replicas.get(to) else {
             let actor = self.config.actor;
-            let is_counted_here = |entry: &Entry| entry.record.counters().any(|cell| cell.actor == actor);
-            let forgotten: Vec<Entry> = entries.into_iter().filter(|entry| !is_counted_here(entry)).collect();
+            let forgotten: Vec<Entry> =
+                entries.into_iter().filter(|entry| !goes_on_from(&entry.record, actor)).collect();
             if !forgotten.is_empty() {
                 effects.push(Effect::Forget(forgotten));
             }

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Hlc, KeyRef, Kind, SLOTS, SlotSet};
+use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Kind, Row, SLOTS, SlotSet, Version};
 
 use super::{PairState, Trouble};
 use crate::node::NodeId;
@@ -435,6 +436,25 @@ fn rows_that_are_nowhere_else_come_to_their_replicas_and_are_then_forgotten() {
     assert_eq!(world.node(1).forgotten, kept.len() - counted);
     assert!((1..=6).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
     world.assert_equal();
+}
+
+#[test]
+fn a_fallback_keeps_its_own_sibling_cell_after_handing_it_over() {
+    let mut world = World::new(6, 3);
+    world.run(MINUTE);
+    let name = (0..400).map(|n| format!("key-{n}")).find(|key| !world.replicas(key).contains(&1)).unwrap();
+    // Node 1's own actor.
+    let (actor, version) = (1_000, version(1_060_000, 1));
+    let (mut siblings, mut set) = (SiblingSet::default(), Vec::new());
+    siblings.put(Sibling::new(Dot { actor, event: version.hlc.0 }, None, b"v"));
+    siblings.encode(&mut set);
+    let (key, body) = (KeyRef::new(0, name.as_bytes()), Body::Siblings { base: Version::ZERO, set: &set });
+    world.node(1).put_row(&Row { key, cell: Cell::Siblings { actor }, version, expiry: None, body });
+    world.node(1).drop_hint(&name, version);
+    world.run(MINUTE);
+    for node in world.replicas(&name).into_iter().chain([1]) {
+        assert!(world.node(node).read(&name).has_siblings(), "node {node}");
+    }
 }
 
 #[test]
