@@ -221,7 +221,8 @@ impl KeyWatch {
                     let (read, write) = (operation.levels.read, operation.levels.write);
                     self.held.add(self.needed(write), delta);
                     let seen = Floor { version: Version::ZERO, count: *value };
-                    self.held.raise(self.needed(read), seen);
+                    // The reply includes this increment, which only the write level has stored.
+                    self.held.raise(self.needed(read.min(write)), seen);
                 }
                 if !operation.is_tainted {
                     self.acknowledged.count += delta;
