@@ -114,6 +114,11 @@ impl Draft {
         kinds.filter_map(|kind| self.elements.all().clearing(kind, self.rank())).collect()
     }
 
+    /// The actor that makes the change.
+    pub(crate) fn actor(&self) -> u64 {
+        self.around.actor
+    }
+
     /// Which of those who may lead the key this is: see [`actor`].
     pub fn rank(&self) -> u8 {
         u8::try_from(self.around.actor >> ACTOR_RANK_SHIFT).unwrap_or(NOBODY)

@@ -5,6 +5,7 @@
 
 mod dump;
 mod entry;
+mod gaps;
 mod group;
 mod id;
 mod info;
@@ -15,7 +16,7 @@ mod state;
 mod tests;
 mod trim;
 
-use gyre_storage::{Element, Elements, Kind, Place};
+use gyre_storage::{Element, Elements, Kind, NOBODY, Place};
 
 use crate::words::integer;
 use crate::{Answer, Command, Draft, Refusal};
@@ -96,6 +97,8 @@ fn xadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let id = id.ok_or(Refusal::text(
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
+    let own = Head::all(key).find(|(known, _)| *known == rank).unwrap_or_default().1;
+    gaps::note_entry(key, own.last, id);
     Head::change(key, rank, |head| {
         head.last = id;
         head.added = head.added.wrapping_add(1);
@@ -227,6 +230,7 @@ fn xsetid(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
         ));
     }
     let heads: Vec<u8> = Head::all(key).filter(|(_, head)| head.last > id).map(|(rank, _)| rank).collect();
+    (0..=NOBODY).for_each(|rank| gaps::clear(key, rank));
     heads.into_iter().for_each(|rank| Head::change(key, rank, |head| head.last = id));
     Head::change(key, key.rank(), |head| {
         let others = present.added.wrapping_sub(head.added);

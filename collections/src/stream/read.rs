@@ -6,7 +6,7 @@ use super::entry::{fields, id_of, rank_behind, told, writer};
 use super::id::Id;
 use super::info::Counts;
 use super::state::{Consumer, Group, Head, Pending, require};
-use super::{entry, shown};
+use super::{entry, gaps, shown};
 use crate::limits::{check_stream_name, pending_entries_max};
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
@@ -183,15 +183,24 @@ fn deliver(key: &mut Draft, group: &mut Group, count: usize) -> Vec<(Id, Answer)
         |rank: u8| marks.iter().find(|(known, _)| *known == rank).map_or(group.last, |(_, mark)| *mark);
     let first = marks.iter().map(|(_, mark)| *mark).min().unwrap_or(group.last);
     let is_new = |entry: &&Element| id_of(entry) > mark_of(writer(entry));
+    let late = gaps::late_entries(key, marks.iter().map(|(rank, _)| *rank));
+    group.late.retain(|id| late.contains(id));
+    let missed = late.iter().filter(|id| **id > group.start && !group.late.contains(id));
+    let missed = missed.filter_map(|id| key.at(entry::place(*id))).filter(|entry| !is_new(entry)).take(count);
+    let mut delivered: Vec<(Id, Answer)> = missed.map(|entry| (id_of(entry), told(entry))).collect();
+    let (passed_over, count) = (delivered.len(), count - delivered.len());
     let entries = key.iter(Kind::Entry, rank_behind(key, first)).filter(is_new).take(count);
-    let delivered: Vec<(Id, Answer)> = entries.map(|entry| (id_of(entry), told(entry))).collect();
+    delivered.extend(entries.map(|entry| (id_of(entry), told(entry))));
+    group.late.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
     let counts = Counts::of(key);
     for (id, _) in delivered.iter().filter(|(id, _)| *id > group.last) {
         group.read = counts.read_after(group.read, *id);
     }
     let is_behind = marks.iter().any(|(_, mark)| *mark < group.last);
-    if let Some((last, _)) = delivered.last() {
-        group.pass(key, &marks, *last, delivered.len() == count);
+    if let Some((last, _)) = delivered.iter().skip(passed_over).next_back() {
+        group.pass(key, &marks, *last, delivered.len() - passed_over == count);
+        group.write(key);
+    } else if passed_over > 0 {
         group.write(key);
     } else if is_behind {
         // Or all would be looked through again.

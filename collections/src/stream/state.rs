@@ -3,6 +3,7 @@
 //! | place, from the highest bit on | what is there | value |
 //! |---|---|---|
 //! | 0, rank 4 | the *head* of the leaders of this rank: how far they have got | last ID, greatest ID deleted, how many added |
+//! | 1, rank 4 | the [gaps](super::gaps) of this rank | actor, pairs of IDs |
 //! | group 42, 0, 15 | a group; its name | see [`Group`] |
 //! | group 42, 1 in 2 bits, hash 80, 15 | a consumer; its name | when it was seen, when it was active |
 //! | group 42, 2 in 2 bits, time 44, number 36, rank 4 | an entry that was delivered and is not acknowledged | when, how often, to whom |
@@ -38,23 +39,27 @@ fn hash(name: &[u8], bits: u32) -> u128 {
     Place::named(KIND, name).at >> (u128::BITS - bits)
 }
 
-fn put_id(out: &mut Vec<u8>, id: Id) {
+pub(super) fn gaps_place(rank: u8) -> Place {
+    place(0, 0, 1, rank)
+}
+
+pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
     let (ms, sequence) = id.parts();
     varint::put(out, ms);
     varint::put(out, sequence);
 }
 
 /// Takes numbers off a value. Where there are none they are 0.
-struct Reader<'a>(&'a [u8]);
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl Reader<'_> {
-    fn number(&mut self) -> u64 {
+    pub(super) fn number(&mut self) -> u64 {
         let (number, rest) = varint::take(self.0).unwrap_or_default();
         self.0 = rest;
         number
     }
 
-    fn id(&mut self) -> Id {
+    pub(super) fn id(&mut self) -> Id {
         let ms = self.number();
         Id::new(ms, self.number())
     }
@@ -114,7 +119,7 @@ pub(super) struct Group {
     pub(super) name: Vec<u8>,
     number: u128,
     /// Up to here a client has said that nothing is to be delivered.
-    start: Id,
+    pub(super) start: Id,
     /// The last ID delivered.
     pub(super) last: Id,
     /// How many entries there were up to then, if that is known.
@@ -122,6 +127,8 @@ pub(super) struct Group {
     /// How far each rank's head had got when it was looked through. If that has got on meanwhile, some of its entries may be new though they are
     /// before `last`: the other side of a partition has added them.
     seen: Vec<(u8, Id)>,
+    /// The entries in [gaps](super::gaps) that were delivered.
+    pub(super) late: Vec<Id>,
 }
 
 impl Group {
@@ -133,19 +140,28 @@ impl Group {
     /// The group called `name`, to be begun behind `start`.
     pub(super) fn new(name: &[u8]) -> Group {
         let number = Group::number(name);
-        Group { name: name.to_vec(), number, start: Id::ZERO, last: Id::ZERO, read: None, seen: Vec::new() }
+        Group {
+            name: name.to_vec(),
+            number,
+            start: Id::ZERO,
+            last: Id::ZERO,
+            read: None,
+            seen: Vec::new(),
+            late: Vec::new(),
+        }
     }
 
     fn of(element: &Element) -> Group {
         let mut from = Reader(element.value());
         let (start, last, read) = (from.id(), from.id(), from.number().checked_sub(1));
+        let late = (0..from.number()).map_while(|_| (!from.0.is_empty()).then(|| from.id())).collect();
         let mut seen = Vec::new();
         while !from.0.is_empty() {
             let rank = u8::try_from(from.number()).unwrap_or(NOBODY);
             seen.push((rank, from.id()));
         }
         let number = element.place.at >> GROUP_SHIFT;
-        Group { name: element.name().to_vec(), number, start, last, read, seen }
+        Group { name: element.name().to_vec(), number, start, last, read, seen, late }
     }
 
     pub(super) fn find(key: &Draft, name: &[u8]) -> Option<Group> {
@@ -175,6 +191,8 @@ impl Group {
         put_id(&mut value, self.start);
         put_id(&mut value, self.last);
         varint::put(&mut value, self.read.and_then(|read| read.checked_add(1)).unwrap_or(0));
+        varint::put(&mut value, self.late.len() as u64);
+        self.late.iter().for_each(|id| put_id(&mut value, *id));
         for (rank, id) in &self.seen {
             varint::put(&mut value, (*rank).into());
             put_id(&mut value, *id);
@@ -194,6 +212,7 @@ impl Group {
     /// Nothing up to `start` is to be delivered, and all behind it.
     pub(super) fn begin_at(&mut self, key: &Draft, start: Id) {
         (self.start, self.last) = (start, start);
+        self.late.clear();
         self.see(key);
     }
 

@@ -81,17 +81,19 @@ fn ids_that_fit_nowhere_are_pending_in_their_order() {
 struct Side {
     elements: Elements,
     rank: usize,
+    name: u64,
 }
 
 impl Side {
     fn new(rank: usize) -> Side {
-        Side { elements: Elements::default(), rank }
+        Side { elements: Elements::default(), rank, name: 7 }
     }
 
     /// Runs a command at time `clock`, and stores what it has changed. Answers that, and the bytes of the patch.
     fn run(&mut self, clock: u64, line: &str) -> (Answer, Vec<u8>) {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let around = Surroundings { now: UnixMillis(clock / 2), actor: actor(7, self.rank), random: 0 };
+        let around =
+            Surroundings { now: UnixMillis(clock / 2), actor: actor(self.name, self.rank), random: 0 };
         let mut draft = Draft::new(self.elements.clone(), None, around);
         let answer = (find(words[0]).unwrap().run)(&mut draft, &words[1..]).unwrap();
         let patch = draft.into_patch().into_bytes();
@@ -246,6 +248,25 @@ proptest! {
         sides[1].merge(&one);
         prop_assert_eq!(sides[0].elements.digest(), forth.elements.digest());
         prop_assert_eq!(sides[1].elements.digest(), forth.elements.digest());
+    }
+}
+
+#[test]
+fn an_entry_that_appears_behind_later_ones_of_its_rank_is_delivered_once() {
+    for is_passed_first in [true, false] {
+        let mut side = Side::new(0);
+        side.run(1, "xgroup|create s g 0 mkstream");
+        side.run(2, "xadd * a b");
+        let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
+        let Answer::Bytes(late) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
+        side.name += 1;
+        side.run(4, "xadd * a b");
+        let read = |side: &mut Side, clock| ids(&side.run(clock, "xreadgroup s g c 0 noack >").0);
+        let mut delivered = if is_passed_first { read(&mut side, 5) } else { Vec::new() };
+        side.merge(&replica.elements);
+        delivered.extend(read(&mut side, 6));
+        delivered.extend(read(&mut side, 7));
+        assert!(delivered.len() == 3 && delivered.contains(&late), "{delivered:?}");
     }
 }
 
