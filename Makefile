@@ -52,7 +52,7 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 
 nightly: ENTRIES = 3
 nightly: test seeing package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
-	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition -- --ignored
+	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition --test commit -- --ignored
 	$(BLACKBOX) --test blackbox --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
 	python3 compat/hostile.py --binary $(GYRE) --long

@@ -299,7 +299,7 @@ impl CommitOp {
 
     /// The transaction will not commit: all intents are discarded, and all locks released.
     pub(super) fn cancel(&mut self, cx: &mut Context<'_>) {
-        assert_ne!(self.learned.get(), Some(&Decision::Commit), "a committed transaction is not cancelled");
+        debug_assert_ne!(self.learned.get(), Some(&Decision::Commit), "a committed transaction is not cancelled");
         let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
         let is_durable = self.members.take().is_some();
         for (node, participant) in std::mem::take(&mut self.participants) {
