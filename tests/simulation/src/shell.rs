@@ -124,7 +124,15 @@ impl Shell for SimShell<'_> {
                 &distorted
             }
             (
-                &Message::Modify { request, key, deadline, asked_at, levels, modify, former_primary: Some(_) },
+                &Message::Modify {
+                    request,
+                    key,
+                    deadline,
+                    asked_at,
+                    levels,
+                    modify,
+                    former_primary: Some(_),
+                },
                 Some(Mutation::TakenOverDone),
             ) => {
                 let former_primary = None;

@@ -364,6 +364,9 @@ impl World {
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
             self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
         }
+        if let (Program::Transfer { from, .. }, End::InDoubt) = (program, end) {
+            self.transactions.follow_ups.insert(client, Program::Peek { account: from });
+        }
         let is_following = self.transactions.follow_ups.contains_key(&client);
         let delay = if is_following { 0 } else { self.env.random.below(self.plan.think) + MS };
         self.env.queue.after(delay, Event::Client { client });

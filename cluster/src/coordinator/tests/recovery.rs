@@ -173,6 +173,20 @@ fn a_coordinator_whose_voter_dies_commits_with_the_third_replica() {
 }
 
 #[test]
+fn the_record_is_kept_for_a_participant_that_is_lost_after_it_has_prepared() {
+    let mut bench = Bench::new();
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    bench.prepares(3);
+    bench.down(3);
+    bench.prepares(2);
+    bench.commit(true);
+    bench.votes(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+    bench.commit(true);
+    assert_eq!(bench.outcome(tag), Outcome::Committed);
+    assert!(bench.requests(2).is_empty() && !bench.core.env.config.transactions.is_empty());
+}
+
+#[test]
 fn a_coordinator_that_is_cut_off_after_its_vote_keeps_the_intent() {
     let mut bench = Bench::new();
     bench.down(3);

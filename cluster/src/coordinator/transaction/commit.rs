@@ -150,7 +150,7 @@ pub(crate) struct CommitOp {
     /// `None` if nothing is persisted before it is applied.
     members: Option<Members>,
     participants: BTreeMap<NodeId, Participant>,
-    /// The participants that had prepared when *commit* was proposed. The record is kept until all of them have applied the rows.
+    /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The record is kept until all of them have applied the rows.
     counted: Vec<NodeId>,
     /// The decision, once this node has acknowledged one.
     learned: Arc<OnceLock<Decision>>,

@@ -138,6 +138,12 @@ impl CommitOp {
             _ => return,
         };
         self.participants.insert(node, next);
+        if present == Participant::Preparing
+            && next == Participant::Prepared
+            && matches!(self.phase, Phase::Preparing | Phase::Persisting)
+        {
+            self.counted.push(node);
+        }
         let is_in_doubt = matches!(content, Content::Refused(Reason::InDoubt));
         for target in &mut self.targets {
             let Some(index) = target.place_of(node) else { continue };
@@ -261,14 +267,11 @@ impl CommitOp {
         if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == here) {
             proposer.on_reply(index, own_vote);
         }
-        let prepared =
-            self.participants.iter().filter(|(_, participant)| **participant == Participant::Prepared);
-        self.counted = prepared.map(|(node, _)| *node).collect();
         let (request, step) =
             (cx.op.request(VOTING), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
         let message = Message::Paxos { request, transaction: self.id, step, members: None };
         for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != here) {
-            if self.counted.contains(&node) && cx.send(node, &message) {
+            if self.participants.get(&node) == Some(&Participant::Prepared) && cx.send(node, &message) {
                 self.participants.insert(node, Participant::Voting);
             } else {
                 proposer.on_reply(index, None);
@@ -299,7 +302,11 @@ impl CommitOp {
 
     /// The transaction will not commit: all intents are discarded, and all locks released.
     pub(super) fn cancel(&mut self, cx: &mut Context<'_>) {
-        debug_assert_ne!(self.learned.get(), Some(&Decision::Commit), "a committed transaction is not cancelled");
+        debug_assert_ne!(
+            self.learned.get(),
+            Some(&Decision::Commit),
+            "a committed transaction is not cancelled"
+        );
         let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
         let is_durable = self.members.take().is_some();
         for (node, participant) in std::mem::take(&mut self.participants) {
