@@ -20,6 +20,7 @@ pub mod node;
 pub mod outcome;
 pub mod pulse;
 pub mod purge;
+pub mod receipt;
 pub mod repair;
 pub mod ring;
 pub mod starts;

@@ -1,64 +1,174 @@
-//! Which replicas have a connection's writes: what WAIT asks.
+//! The [receipts](gyre_cluster::receipt) of a connection's writes, from which `WAIT` computes its reply.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 
-use gyre_cluster::coordinator::{Coordinator, OpId};
+use gyre_cluster::receipt::{LedgerId, Receipt};
+use gyre_cluster::wire::Malformed;
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
 
-/// Writes remembered at most; of those beyond, the oldest count as what they had when they were forgotten: their level.
-const WRITES_MAX: usize = 4_096;
+use crate::worker::node::Node;
 
-/// The writes of one connection that not every replica has acknowledged yet.
-#[derive(Default)]
+/// How many pending receipts are kept apart. Each further one is merged with the latest of its ledger, and then also counts the writes
+/// that other connections made in between.
+const SEPARATE_RECEIPTS_MAX: usize = 64;
+/// How many pending receipts are kept in all. A receipt of a further ledger makes the count of the oldest one final.
+const RECEIPTS_MAX: usize = 256;
+
+/// A bounded set of receipts. Its count never exceeds that of any receipt that was added.
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgements {
-    open: VecDeque<(u32, OpId)>,
-    /// The fewest acknowledgements a write came to rest with; `None` before the first.
-    fewest: Option<usize>,
+    /// The lowest final count.
+    settled: Option<u8>,
+    /// Oldest first. The receipt of a single transaction needs no allocation.
+    pending: SmallVec<[Receipt; 1]>,
 }
 
 impl Acknowledgements {
-    /// Write `sequence` has begun, as operation `op` of `core`.
-    pub fn started(&mut self, sequence: u32, op: OpId, core: &Coordinator) {
-        if self.open.len() >= WRITES_MAX
-            && let Some((_, oldest)) = self.open.pop_front()
-            && let Some(acked) = core.acknowledged(oldest)
+    /// Adds the receipt of a write.
+    pub fn add(&mut self, receipt: Receipt) {
+        let Some(ledger) = receipt.ledger() else { return self.settle(receipt.acked) };
+        if self.pending.len() >= SEPARATE_RECEIPTS_MAX
+            && let Some(latest) = self.pending.iter_mut().rfind(|known| known.ledger() == Some(ledger))
         {
-            self.count_in(acked);
+            *latest = latest.merge(receipt);
+            return;
         }
-        self.open.push_back((sequence, op));
+        if self.pending.len() >= RECEIPTS_MAX {
+            let oldest = self.pending.remove(0);
+            self.settle(oldest.acked);
+        }
+        self.pending.push(receipt);
     }
 
-    /// Write `sequence` has come to rest with `acked` replicas. One that is not known is forgotten, or was another
-    /// connection's.
-    pub fn settled(&mut self, sequence: u32, acked: usize) {
-        // Mostly the oldest.
-        if let Some(at) = self.open.iter().position(|(open, _)| *open == sequence) {
-            self.open.remove(at);
-            self.count_in(acked);
-        }
+    fn settle(&mut self, acked: u8) {
+        self.settled = Some(self.settled.map_or(acked, |settled| settled.min(acked)));
     }
 
-    fn count_in(&mut self, acked: usize) {
-        self.fewest = Some(self.fewest.map_or(acked, |fewest| fewest.min(acked)));
+    /// Receipts that together cover all writes.
+    pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
+        self.settled.map(Receipt::settled).into_iter().chain(self.pending.iter().copied())
     }
 
-    /// How many replicas have acknowledged every write of the connection; `None` if it has not written.
-    pub fn count(&self, core: &Coordinator) -> Option<usize> {
-        let open = self.open.iter().filter_map(|(_, op)| core.acknowledged(*op)).min();
-        match (open, self.fewest) {
-            (Some(open), Some(fewest)) => Some(open.min(fewest)),
-            (open, fewest) => open.or(fewest),
+    /// How many replicas have acknowledged the least replicated write; `None` if there was no write.
+    pub fn count(&self) -> Option<usize> {
+        self.receipts().map(|receipt| receipt.acked.into()).min()
+    }
+
+    /// The ledgers of the pending receipts.
+    pub fn ledgers(&self) -> BTreeSet<LedgerId> {
+        self.pending.iter().filter_map(Receipt::ledger).collect()
+    }
+
+    /// The pending receipts of `ledger`.
+    pub fn of_ledger(&self, ledger: LedgerId) -> Acknowledgements {
+        self.receipts().filter(|receipt| receipt.ledger() == Some(ledger)).collect()
+    }
+
+    /// Replaces the receipts in `old` by their `refreshed` versions.
+    pub fn replace(&mut self, old: &Acknowledgements, refreshed: &Acknowledgements) {
+        self.pending.retain(|receipt| !old.pending.contains(receipt));
+        refreshed.receipts().for_each(|receipt| self.add(receipt));
+    }
+
+    /// Refreshes the receipts at `worker` of this node, which must own their ledger. `None` if there is no such worker.
+    pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgements> {
+        let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
+        node.on_worker(worker.into(), move |worker| {
+            let refreshed =
+                worker.look(|core| receipts.iter().map(|&receipt| core.refresh(receipt)).collect());
+            // The WAIT may have timed out.
+            let _ = sender.send(refreshed);
+        });
+        refreshed.await.ok()
+    }
+
+    /// Appends each receipt after a byte 1, and then a byte 0.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        for receipt in self.receipts() {
+            out.push(1);
+            receipt.encode(out);
         }
+        out.push(0);
+    }
+
+    /// Decodes the set at the start of `bytes`, and returns it with the remaining bytes.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the bytes do not start with an encoded set.
+    pub fn decode(mut bytes: &[u8]) -> Result<(Acknowledgements, &[u8]), Malformed> {
+        let mut all = Acknowledgements::default();
+        loop {
+            match bytes.split_first() {
+                Some((0, rest)) => return Ok((all, rest)),
+                Some((1, rest)) => {
+                    let (receipt, rest) = Receipt::decode(rest)?;
+                    all.add(receipt);
+                    bytes = rest;
+                }
+                _ => return Err(Malformed),
+            }
+        }
+    }
+}
+
+impl FromIterator<Receipt> for Acknowledgements {
+    fn from_iter<I: IntoIterator<Item = Receipt>>(receipts: I) -> Acknowledgements {
+        let mut all = Acknowledgements::default();
+        receipts.into_iter().for_each(|receipt| all.add(receipt));
+        all
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use gyre_cluster::node::NodeId;
+    use gyre_cluster::receipt::LedgerRange;
+
     use super::*;
 
+    fn ledger(node: u64) -> LedgerId {
+        LedgerId { node: NodeId(node), process: 1, worker: 1 }
+    }
+
+    fn pending(acked: u8, node: u64, number: u64) -> Receipt {
+        Receipt { acked, pending: Some(LedgerRange { ledger: ledger(node), first: number, last: number }) }
+    }
+
     #[test]
-    fn a_late_acknowledgement_of_another_connections_write_does_not_count() {
-        let mut acknowledgements = Acknowledgements::default();
-        acknowledgements.settled(7, 1);
-        assert_eq!(acknowledgements.fewest, None);
+    fn many_writes_take_bounded_memory_and_all_stay_covered() {
+        let all: Acknowledgements = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
+        assert_eq!((all.pending.len(), all.settled), (SEPARATE_RECEIPTS_MAX, None));
+        for number in 0..1_000 {
+            let own = all.of_ledger(ledger(number % 3));
+            let mut ranges = own.receipts().filter_map(|receipt| receipt.pending);
+            assert!(ranges.any(|range| (range.first..=range.last).contains(&number)), "{number}");
+        }
+    }
+
+    #[test]
+    fn a_receipt_that_is_evicted_still_limits_the_count() {
+        let all: Acknowledgements =
+            (0..1_000).map(|node| pending(if node == 0 { 1 } else { 2 }, node, 0)).collect();
+        assert_eq!((all.pending.len(), all.count()), (RECEIPTS_MAX, Some(1)));
+    }
+
+    #[test]
+    fn the_count_rises_only_when_every_ledger_was_refreshed() {
+        let mut all: Acknowledgements = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
+        let complete = Acknowledgements::from_iter([Receipt::settled(3)]);
+        all.replace(&all.of_ledger(ledger(1)), &complete);
+        assert_eq!(all.count(), Some(2));
+        all.replace(&all.of_ledger(ledger(2)), &complete);
+        assert_eq!(all, complete);
+    }
+
+    #[test]
+    fn a_set_survives_encoding() {
+        let all: Acknowledgements = [pending(1, 1, 0), Receipt::settled(2)].into_iter().collect();
+        let mut bytes = Vec::new();
+        all.encode(&mut bytes);
+        assert!((0..bytes.len()).all(|cut| Acknowledgements::decode(&bytes[..cut]).is_err()));
+        assert_eq!(Acknowledgements::decode(&bytes), Ok((all, &[][..])));
     }
 }

@@ -12,6 +12,7 @@ use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::message::RequestId;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{Heard, Outdated, Reader};
 use gyre_cluster::wire::Malformed;
@@ -268,16 +269,17 @@ impl Clients for Connections {
         }
     }
 
-    fn complete(&self, place: u32, sequence: u32, outcome: &Outcome, turn: &mut Turn<'_>) {
+    fn complete(
+        &self,
+        place: u32,
+        sequence: u32,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        turn: &mut Turn<'_>,
+    ) {
         if let Some(connection) = self.get(place) {
-            connection.session.borrow_mut().complete(sequence, outcome, turn);
+            connection.session.borrow_mut().complete(sequence, outcome, receipt, turn);
             self.after_completion(&connection);
-        }
-    }
-
-    fn settled(&self, place: u32, sequence: u32, acked: usize) {
-        if let Some(connection) = self.get(place) {
-            connection.session.borrow_mut().settled(sequence, acked);
         }
     }
 

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::future::{Either, join_all};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::LedgerId;
 use gyre_protocol::{Limits, Parsed, Parser, integer};
 use gyre_storage::{Hlc, KeyRef, Kind, Record};
 use tokio::sync::oneshot;
 
+use crate::client::acknowledgements::Acknowledgements;
 use crate::client::acl::refresh::{PeerCopy, refresh};
 use crate::client::commands::{Arguments, Context};
 use crate::client::connections::Connections;
@@ -35,6 +37,8 @@ const RENEW_USERS: &[u8] = b"renew-users";
 /// Requests a node's copy of the users. The reply is [`HAS_COPY`] followed by the record, or empty.
 const COPY_USERS: &[u8] = b"copy-users";
 const HAS_COPY: &[u8] = b"+";
+/// Requests the current counts of the receipts that follow, from the worker whose number follows them.
+const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 
 /// A place in a line, on this node or on another one. It is left when this is dropped.
 pub type Place<'a> = Either<InLine<'a>, Guest<'a>>;
@@ -106,6 +110,21 @@ pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     ask_peers(worker, &[COPY_USERS]).await.into_iter().map(decode).collect()
 }
 
+/// Has the owner of `ledger` refresh `receipts`. `None` if it does not reply.
+pub async fn refresh_receipts(
+    worker: &Rc<Worker>,
+    ledger: LedgerId,
+    receipts: &Acknowledgements,
+) -> Option<Acknowledgements> {
+    if ledger.node == worker.node().id {
+        return receipts.refresh_on(worker.node(), ledger.worker).await;
+    }
+    let mut bytes = Vec::new();
+    receipts.encode(&mut bytes);
+    let reply = tell(worker, ledger.node, &[REFRESH_RECEIPTS, &bytes], [ledger.worker.into()]).await?;
+    Acknowledgements::decode(&reply).ok().map(|(refreshed, _)| refreshed)
+}
+
 /// The other members of the cluster.
 pub fn peers(node: &Node) -> Vec<NodeId> {
     let topology = node.topology.load();
@@ -149,6 +168,7 @@ pub(super) enum Errand {
     Script(ScriptRequest),
     RenewUsers,
     CopyUsers,
+    RefreshReceipts { owner: u16, receipts: Acknowledgements },
     See(Arguments),
 }
 
@@ -170,6 +190,10 @@ impl Errand {
             ScriptRequest::NAME => ScriptRequest::decode(args).map(Errand::Script),
             COPY_USERS => Some(Errand::CopyUsers),
             RENEW_USERS => Some(Errand::RenewUsers),
+            REFRESH_RECEIPTS => {
+                let (receipts, _) = Acknowledgements::decode(args.arg(1)).ok()?;
+                Some(Errand::RefreshReceipts { owner: number(2)?.try_into().ok()?, receipts })
+            }
             seeing::SEE => Some(Errand::See(args.to_owned())),
             _ => None,
         }
@@ -190,6 +214,13 @@ impl Errand {
                     .users
                     .record()
                     .map_or_else(Vec::new, |copy| [HAS_COPY, copy.encoded()].concat());
+            }
+            Errand::RefreshReceipts { owner, receipts } => {
+                let mut reply = Vec::new();
+                if let Some(refreshed) = receipts.refresh_on(worker.node(), owner).await {
+                    refreshed.encode(&mut reply);
+                }
+                return reply;
             }
             Errand::See(words) => return Box::pin(seeing::answer(worker, connections, words.args())).await,
         }

@@ -51,9 +51,7 @@ pub fn set(Request { session, command, args, turn }: Request<'_, '_>) -> Option<
     let (tag, level) = (session.tag(sequence), session.settings.levels.writing());
     // A time that has passed deletes, as in Redis.
     let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|at| at > turn.now.wall));
-    if let Some(op) = turn.core.write(turn.shell, turn.now, tag, key, value, expiry, level) {
-        session.acknowledgements.started(sequence, op, turn.core);
-    }
+    turn.core.write(turn.shell, turn.now, tag, key, value, expiry, level);
     Some(Taken::Yes)
 }
 

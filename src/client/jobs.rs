@@ -12,12 +12,14 @@ use gyre_cluster::level::Level;
 use gyre_cluster::message::{Levels, Message, RequestId};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::UNKNOWN;
 use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
 use crate::client::access::why_users_are_unknown;
+use crate::client::acknowledgements::Acknowledgements;
 use crate::client::acl::refresh::refresh;
 use crate::client::acl::{Denied, Origin, UserId};
 use crate::client::commands::{Arguments, CommandError, Context};
@@ -202,8 +204,8 @@ impl Job {
             cx.worker().ask(|core, shell, now, tag| core.run_at(shell, now, tag, node, commands)).await;
         match told {
             Outcome::Told(mut answers) => match answers.pop() {
-                Some((_, reply)) => self.decode_reply(reply),
-                None => UNKNOWN_END.into(),
+                Some((_, reply)) => self.decode_reply(cx, reply),
+                None => unknown_end(cx),
             },
             Outcome::Failed(failure) => CommandError::Cluster(failure).into(),
             _ => CommandError::Cluster(Failure::NobodyLeads).into(),
@@ -219,7 +221,7 @@ impl Job {
         cx.node().on_worker(worker, move |worker| {
             worker.clients().run(worker, Asker::Worker(told), &commands);
         });
-        Some(reply.await.map_or(UNKNOWN_END.into(), |reply| self.decode_reply(reply)))
+        Some(reply.await.map_or_else(|_| unknown_end(cx), |reply| self.decode_reply(cx, reply)))
     }
 
     /// Runs its commands as a part of a transaction.
@@ -309,9 +311,10 @@ impl Job {
         Some(Job { id, db, levels, resp, is_exec, is_contended, user, watched, commands, changed })
     }
 
-    /// Its `reply` for whoever has asked. If that wants to know what has changed, a request comes first: an empty word, and each key behind
-    /// its database.
-    fn encode_reply(&self, reply: &Reply, out: &mut Vec<u8>) {
+    /// Encodes the receipts of its writes, then the changed keys if the sender tracks them, then `reply`. The keys form a request: an empty
+    /// argument, and each key after its database number.
+    fn encode_reply(&self, cx: &Context, reply: &Reply, out: &mut Vec<u8>) {
+        cx.take_receipts().encode(out);
         if let Some(changed) = &self.changed {
             let mut words = vec![Vec::new()];
             words.extend(changed.borrow().iter().map(|(db, key)| [&[*db], &key[..]].concat()));
@@ -321,7 +324,10 @@ impl Job {
     }
 
     /// Takes in what [`encode_reply`](Job::encode_reply) has made.
-    fn decode_reply(&self, bytes: Vec<u8>) -> Reply {
+    fn decode_reply(&self, cx: &Context, mut bytes: Vec<u8>) -> Reply {
+        let Ok((acknowledgements, rest)) = Acknowledgements::decode(&bytes) else { return unknown_end(cx) };
+        cx.add_receipts(acknowledgements.receipts());
+        bytes.drain(..bytes.len() - rest.len());
         let Some(changed) = &self.changed else { return raw(bytes) };
         let Some((words, reply)) = take_request(&mut Parser::new(), &bytes) else {
             return UNKNOWN_END.into();
@@ -331,6 +337,12 @@ impl Job {
         );
         raw(reply.to_vec())
     }
+}
+
+/// The reply to a job whose node has not replied. The job may have written, so `WAIT` can no longer count any replica.
+fn unknown_end(cx: &Context) -> Reply {
+    cx.add_receipts([Receipt::UNKNOWN]);
+    UNKNOWN_END.into()
 }
 
 /// The reply to a command whose user may have been allowed it when it was queued.
@@ -412,7 +424,7 @@ impl Connections {
                     }
                     Asker::Worker(_) => transaction::run(&cx, &job).await,
                 };
-                job.encode_reply(&reply, &mut out);
+                job.encode_reply(&cx, &reply, &mut out);
             }
             match asker {
                 Asker::Peer { link, request } => {

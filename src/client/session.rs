@@ -300,11 +300,6 @@ impl Session {
         self.input_ended = true;
     }
 
-    /// Learns that write `sequence` has come to rest with `acked` replicas (for WAIT).
-    pub fn settled(&mut self, sequence: u32, acked: usize) {
-        self.acknowledgements.settled(sequence, acked);
-    }
-
     fn end_with(&mut self, error: &ProtocolError) {
         self.ended = true;
         if *error == ProtocolError::Http {

@@ -15,6 +15,7 @@ use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::modify::Modify;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::transaction::{Around, Draft};
 use gyre_protocol::Reply;
 use gyre_storage::{Extent, KeyRef, Record, TOUCHED_MAX, UnixMillis, Version};
@@ -411,7 +412,9 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         }
         let draft = transaction.draft.take();
         written = draft.written().map(|(key, ..)| key.clone()).collect();
-        match commit(&cx, draft, is_fresh, held).await {
+        let (outcome, receipt) = commit(&cx, draft, is_fresh, held).await;
+        members.iter().for_each(|member| member.cx.add_receipts(receipt));
+        match outcome {
             Outcome::Committed => {
                 if written.iter().any(|key| has_users(key.key().db, key.key().key)) {
                     errands::renew_users_everywhere(&cx).await;
@@ -465,13 +468,21 @@ async fn apart(members: &[Member], failure: Reply) -> Vec<Reply> {
     replies.into_iter().flat_map(|(reply, _)| reply).collect()
 }
 
-async fn commit(cx: &Context, draft: Draft, is_fresh: bool, held: Option<RequestId>) -> Outcome {
+async fn commit(
+    cx: &Context,
+    draft: Draft,
+    is_fresh: bool,
+    held: Option<RequestId>,
+) -> (Outcome, Option<Receipt>) {
     let parts = draft.into_parts();
     if parts.is_empty() && held.is_none() {
-        return Outcome::Committed;
+        return (Outcome::Committed, None);
     }
     let levels = cx.levels();
-    cx.worker().ask(|core, shell, now, tag| core.commit(shell, now, tag, parts, levels, is_fresh, held)).await
+    cx.worker()
+        .ask(|core, shell, now, tag| core.commit(shell, now, tag, parts, levels, is_fresh, held))
+        .with_receipt()
+        .await
 }
 
 /// Unlocks what an earlier try has locked.

@@ -7,6 +7,7 @@ use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::message::RequestId;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::{Heard, Outdated, Reader};
 use gyre_cluster::wire::Malformed;
@@ -45,10 +46,14 @@ pub trait Clients {
     fn users_changed(&self, worker: &Rc<Worker>);
 
     /// The operation of command `sequence` of the connection at `place` has ended.
-    fn complete(&self, place: u32, sequence: u32, outcome: &Outcome, turn: &mut Turn<'_>);
-
-    /// The write of that command has come to rest with `acked` replicas.
-    fn settled(&self, place: u32, sequence: u32, acked: usize);
+    fn complete(
+        &self,
+        place: u32,
+        sequence: u32,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        turn: &mut Turn<'_>,
+    );
 
     /// Takes in which keys have changed, for clients that keep copies.
     fn hear(&self, worker: &Rc<Worker>, heard: &Heard);

@@ -30,6 +30,7 @@ use std::time::Duration;
 use gyre_cluster::coordinator::{Coordinator, IDLE_TICK, Tag};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::{MonoMicros, Now};
 use tokio::sync::{Notify, oneshot};
 
@@ -70,14 +71,23 @@ pub struct Worker {
 }
 
 /// The outcome of an operation, once it has ended.
-pub struct Asked(oneshot::Receiver<Outcome>);
+pub struct Asked(oneshot::Receiver<(Outcome, Option<Receipt>)>);
+
+/// Only a stopping worker drops the sending side of an [`Asked`].
+const STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
+
+impl Asked {
+    /// The outcome of a write, with its receipt.
+    pub async fn with_receipt(self) -> (Outcome, Option<Receipt>) {
+        self.0.await.unwrap_or((STOPPED, Some(Receipt::UNKNOWN)))
+    }
+}
 
 impl Future for Asked {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Outcome> {
-        // Only a stopping worker drops the sending side.
-        Pin::new(&mut self.0).poll(cx).map(|outcome| outcome.unwrap_or(Outcome::Failed(Failure::Overloaded)))
+        Pin::new(&mut self.0).poll(cx).map(|ended| ended.map_or(STOPPED, |(outcome, _)| outcome))
     }
 }
 

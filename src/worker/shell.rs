@@ -13,6 +13,7 @@ use gyre_cluster::message::{Message, ScanRange};
 use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
 use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, Version};
@@ -111,11 +112,9 @@ pub struct Shell {
     /// What each of them, and of its hints, was for.
     pub applying: Vec<Applying>,
     /// Outcomes to deliver to sessions, each with the session's place and the command's sequence number.
-    pub finished: Vec<((u32, u32), Outcome)>,
+    pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
     /// Operations of this worker that have got the lock they waited for.
     pub locked: Vec<(OpId, u64)>,
-    /// Writes that no replica will answer any more, with how many have them.
-    pub settled: Vec<(Tag, usize)>,
     /// How many read-modify-writes this turn has begun, here or by sending them to their primaries.
     modifies: usize,
     /// What became of the last read here.
@@ -134,7 +133,7 @@ pub struct Shell {
     pub horizons: Vec<(Ticket, Databases, Version)>,
     /// What is to be sent to peers.
     pub outboxes: Outboxes,
-    tasks: Slab<oneshot::Sender<Outcome>>,
+    tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
     crowd_lines: Pace,
 }
 
@@ -147,7 +146,6 @@ impl Shell {
             applying: Vec::new(),
             finished: Vec::new(),
             locked: Vec::new(),
-            settled: Vec::new(),
             modifies: 0,
             found: Found::Nothing,
             disk_reads: Vec::new(),
@@ -164,7 +162,7 @@ impl Shell {
     }
 
     /// A tag for a task, and where its outcome will arrive.
-    pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<Outcome>) {
+    pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<(Outcome, Option<Receipt>)>) {
         let (sender, receiver) = oneshot::channel();
         (Tag(TASK | self.tasks.insert(sender) as u64), receiver)
     }
@@ -351,13 +349,13 @@ impl coordinator::Shell for Shell {
         }
     }
 
-    fn finish(&mut self, tag: Tag, outcome: Outcome) {
+    fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
         if let Some(command) = session_of(tag) {
-            return self.finished.push((command, outcome));
+            return self.finished.push((command, outcome, receipt));
         }
         // A task hears at once: what memory has answered it goes on with, and waits for no turn to end. One that is gone needs nothing.
         if let Some(task) = self.tasks.try_remove(usize::try_from(tag.0 & !TASK).unwrap_or(usize::MAX)) {
-            drop(task.send(outcome));
+            drop(task.send((outcome, receipt)));
         }
     }
 
@@ -375,9 +373,5 @@ impl coordinator::Shell for Shell {
                 tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");
             }
         }
-    }
-
-    fn settled(&mut self, tag: Tag, acked: usize) {
-        self.settled.push((tag, acked));
     }
 }

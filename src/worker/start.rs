@@ -67,6 +67,7 @@ async fn run(
         stall_timeout,
         pusher,
         transactions,
+        worker: u16::try_from(index).expect("the number of workers is limited"),
         ..CoordinatorConfig::new(node.id, node.actor)
     };
     let mut core =

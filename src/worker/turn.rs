@@ -9,7 +9,7 @@ use gyre_cluster::message::{Reason, ScanRange};
 use gyre_cluster::topology::Databases;
 use gyre_storage::{Extent, Record, SlotSet, StorageError, TOUCHED_MAX};
 
-use crate::worker::shell::{Applying, DiskRead, session_of, wants_versions};
+use crate::worker::shell::{Applying, DiskRead, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Turn, Worker, long, storekeeping};
 
@@ -86,17 +86,11 @@ impl Worker {
     /// Hands outcomes to the sessions that they are for.
     fn deliver(&self, turn: &mut Turn<'_>) {
         let mut finished = std::mem::take(&mut turn.shell.finished);
-        for ((index, sequence), outcome) in finished.drain(..) {
-            self.clients.complete(index, sequence, &outcome, turn);
+        for ((index, sequence), outcome, receipt) in finished.drain(..) {
+            self.clients.complete(index, sequence, &outcome, receipt, turn);
         }
         if turn.shell.finished.is_empty() {
             turn.shell.finished = finished;
-        }
-        for (tag, acked) in std::mem::take(&mut turn.shell.settled) {
-            // Only WAIT, a session's command, wants to know; a task has its outcome, and its place may be another's.
-            if let Some((index, sequence)) = session_of(tag) {
-                self.clients.settled(index, sequence, acked);
-            }
         }
     }
 

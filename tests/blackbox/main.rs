@@ -40,5 +40,6 @@ mod tls;
 mod tracking;
 mod transactions;
 mod users;
+mod wait;
 mod whole_keyspace;
 mod wire;

@@ -156,6 +156,18 @@ impl Node {
         self.signal(Signal::STOP);
     }
 
+    /// Freezes it and waits until all of its threads have stopped. The signal is asynchronous, so a worker can still reply just after it.
+    pub(crate) fn freeze_and_wait(&self) {
+        self.freeze();
+        let tasks = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
+        super::eventually_equals("all threads have stopped", &true, || {
+            let mut states = fs::read_dir(&tasks)
+                .unwrap()
+                .filter_map(|task| fs::read_to_string(task.ok()?.path().join("status")).ok());
+            states.all(|status| status.contains("State:\tT"))
+        });
+    }
+
     /// Lets it go on after [`Node::freeze`].
     pub(crate) fn thaw(&self) {
         self.signal(Signal::CONT);

@@ -28,6 +28,11 @@ use crate::time::{MonoMicros, Now};
 pub struct CoordinatorConfig {
     /// This node.
     pub node: NodeId,
+    /// Which worker of the node this coordinator belongs to.
+    pub worker: u16,
+    /// Differs after every start, so that a receipt of an earlier process matches no ledger entry. The default is `actor`, which
+    /// suffices if that is new after every start.
+    pub process: u64,
     /// The actor of this node's counter and sibling cells. It must be new after every start that may have lost rows (an
     /// unclean stop without `appendfsync always`, a lost disk): two rows of one actor, of which the newer knows less,
     /// lose increments and siblings. Not 0, which is [`gyre_storage::siblings::PLAIN`].
@@ -59,6 +64,8 @@ impl CoordinatorConfig {
     pub fn new(node: NodeId, actor: u64) -> CoordinatorConfig {
         CoordinatorConfig {
             node,
+            worker: 0,
+            process: actor,
             actor,
             pusher: Arc::new(AtomicU64::new(actor)),
             transactions: Arc::default(),

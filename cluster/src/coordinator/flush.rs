@@ -40,6 +40,8 @@ impl Coordinator {
             needed: 0,
             members: Vec::new(),
             horizon: Version::ZERO,
+            replicas: 0,
+            is_finished: false,
         };
         self.begin(shell, now, Origin::admin(tag, level), NO_KEY, AnyOperation::Flush(Box::new(flush)));
     }
@@ -63,9 +65,19 @@ pub(crate) struct FlushOp {
     needed: usize,
     members: Vec<(NodeId, MemberAnswer)>,
     horizon: Version,
+    /// How many replicas each slot has.
+    replicas: usize,
+    /// The client has its reply, and the remaining acknowledgements are counted for `WAIT`.
+    is_finished: bool,
 }
 
 impl FlushOp {
+    /// How many replicas of every slot have the horizon, assuming that all members without it share a slot. `None` before it is sent.
+    pub(crate) fn acknowledged(&self) -> Option<usize> {
+        let missing = self.members.len() - self.count(MemberAnswer::Done);
+        (self.round == HORIZON).then(|| self.replicas.saturating_sub(missing))
+    }
+
     /// Goes on as far as the answers allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         if self.round == CLOCKS {
@@ -82,8 +94,11 @@ impl FlushOp {
         let (done, awaited) = (self.count(MemberAnswer::Done), self.count(MemberAnswer::Awaited));
         let is_own =
             |(node, answer): &(NodeId, MemberAnswer)| cx.is_self(*node) && *answer == MemberAnswer::Awaited;
-        if done >= self.needed && !self.members.iter().any(is_own) {
-            Action::Finish(Outcome::Written(self.horizon))
+        if self.is_finished {
+            self.linger(cx)
+        } else if done >= self.needed && !self.members.iter().any(is_own) {
+            self.is_finished = true;
+            Action::Linger(Some(Outcome::Written(self.horizon)))
         } else if done + awaited < self.needed {
             Action::time_out(self.needed, done)
         } else {
@@ -121,6 +136,7 @@ impl Operation for FlushOp {
         }
         let ring = cx.env.ring.clone();
         let replicas = ring.replicas_per_slot();
+        self.replicas = replicas;
         let spare = replicas.saturating_sub(self.level.needed(replicas));
         self.needed = ring.members().len().saturating_sub(spare).max(1);
         let alive = ring.members().iter().filter(|&&member| cx.env.is_alive(member)).count();
@@ -149,9 +165,16 @@ impl Operation for FlushOp {
         self.advance(cx)
     }
 
+    fn linger(&mut self, _: &mut Context<'_>) -> Action {
+        if self.count(MemberAnswer::Awaited) == 0 { Action::Forget } else { Action::Wait }
+    }
+
     /// A step takes too long. As long as enough clocks were read, those that could not be must not stop the flush: their
     /// nodes are stuck, and what they stamped meanwhile counts as written at the same time.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.is_finished {
+            return Action::Forget;
+        }
         if self.round == HORIZON {
             return Action::time_out(self.needed, self.count(MemberAnswer::Done));
         }

@@ -18,6 +18,7 @@ use crate::message::{Levels, Message, Reason, RequestId};
 use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::receipt::Receipt;
 use crate::time::Now;
 
 /// Long values are given more time: a millisecond for so many bytes.
@@ -55,6 +56,8 @@ pub(crate) struct ForwardOp {
     pub(crate) kept: Option<(ModifyBuf, Levels)>,
     /// Whoever was asked before may have done it.
     may_be_done: bool,
+    /// The receipt that came with the primary's reply.
+    pub(crate) receipt: Option<Receipt>,
 }
 
 impl ForwardOp {
@@ -69,7 +72,7 @@ impl ForwardOp {
         let is_kept = former == Former::Nobody && modify.value_len() <= KEPT_BYTES_MAX;
         let kept = is_kept.then(|| (ModifyBuf::of(modify), levels));
         let may_be_done = matches!(former, Former::Silent(_));
-        ForwardOp { primary, needed, asked_at, kept, may_be_done }
+        ForwardOp { primary, needed, asked_at, kept, may_be_done, receipt: None }
     }
 
     /// What follows once nothing will come of it where it is.
@@ -93,8 +96,11 @@ impl Operation for ForwardOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         match response.content {
             _ if response.from != self.primary => Action::Wait,
-            Content::Modified(Ok(reply)) => Action::Finish(Outcome::Modified(reply)),
-            Content::Modified(Err(refusal)) => Action::Finish(Outcome::Refused(refusal)),
+            Content::Modified(Ok(reply), receipt) => {
+                self.receipt = receipt;
+                Action::Finish(Outcome::Modified(reply))
+            }
+            Content::Modified(Err(refusal), _) => Action::Finish(Outcome::Refused(refusal)),
             Content::Refused(Reason::NotReplica) if self.kept.is_some() => {
                 Action::Lead(Former::Refused(self.primary))
             }
@@ -144,11 +150,11 @@ impl Coordinator {
 }
 
 /// What the primary of a read-modify-write answers the node that has forwarded it.
-pub(crate) fn answer(request: RequestId, outcome: Outcome) -> Message<'static> {
+pub(crate) fn answer(request: RequestId, outcome: Outcome, receipt: Option<Receipt>) -> Message<'static> {
     let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     let reason = match outcome {
-        Outcome::Modified(reply) => return Message::Modified { request, result: Ok(reply) },
-        Outcome::Refused(refusal) => return Message::Modified { request, result: Err(refusal) },
+        Outcome::Modified(reply) => return Message::Modified { request, receipt, result: Ok(reply) },
+        Outcome::Refused(refusal) => return Message::Modified { request, receipt, result: Err(refusal) },
         Outcome::Failed(Failure::Unavailable { needed, alive }) => {
             Reason::Unavailable { needed: byte(needed), alive: byte(alive) }
         }

@@ -16,6 +16,7 @@
 //! | `peers`, `replicas`, `keepers` | who is alive; who is asked for a key; who is back and may lack rows |
 //! | `fence` | requests that go by an earlier plan of the ring |
 //! | `hot` | which keys are asked for most |
+//! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
 //! | `locks` | who gets the lock of a key next |
 //! | `shell` | what the coordinator asks of its surroundings |
 //!
@@ -44,6 +45,7 @@ mod inspect;
 mod keepers;
 mod kept;
 mod lead;
+mod ledger;
 mod locks;
 mod modify;
 mod operation;
@@ -79,7 +81,8 @@ pub use transaction::TransactionTable;
 use context::Environment;
 use fence::Routing;
 use hot::HotKeys;
-use operation::{AnyOperation, Content, Operations, Response};
+use ledger::Ledger;
+use operation::{Content, Operations, Response};
 use replicas::Replicas;
 use timers::Alarm;
 use transaction::Requester;
@@ -98,6 +101,7 @@ pub struct Coordinator {
     operations: Operations,
     routing: Routing,
     hot: HotKeys,
+    ledger: Ledger,
 }
 
 impl Coordinator {
@@ -105,7 +109,13 @@ impl Coordinator {
     /// `clock`.
     pub fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Coordinator {
         let (env, operations) = (Environment::new(config, clock, ring), Operations::default());
-        Coordinator { env, operations, routing: Routing::default(), hot: HotKeys::default() }
+        Coordinator {
+            env,
+            operations,
+            routing: Routing::default(),
+            hot: HotKeys::default(),
+            ledger: Ledger::default(),
+        }
     }
 
     /// Takes in a message of peer `from`: an answer to a request of this worker, or a request, whose answer is to reach
@@ -142,7 +152,7 @@ impl Coordinator {
             Message::HorizonSet { request } => (request, Content::Applied),
             Message::Found { request, record } => (request, Content::Found(record)),
             Message::Digested { request, digest } => (request, Content::Digested(digest)),
-            Message::Modified { request, result } => (request, Content::Modified(result)),
+            Message::Modified { request, receipt, result } => (request, Content::Modified(result, receipt)),
             Message::Failed { request, reason } => (request, Content::Refused(reason)),
             Message::Scanned { request, page } => (request, Content::Scanned(page)),
             Message::Counted { request, counts } => (request, Content::Counted(counts)),
@@ -295,15 +305,6 @@ impl Coordinator {
     /// Whether the cluster has formed and this node knows its ring.
     pub fn has_ring(&self) -> bool {
         !self.env.ring.members().is_empty()
-    }
-
-    /// How many replicas have acknowledged the write `op` so far, while it is in flight or its last acknowledgements
-    /// are awaited. `None` afterwards: [`Shell::settled`] told the final number.
-    pub fn acknowledged(&self, op: OpId) -> Option<usize> {
-        match &self.operations.get(op)?.operation {
-            AnyOperation::Write(write) => Some(write.acked()),
-            _ => None,
-        }
     }
 
     /// How many operations have not ended.

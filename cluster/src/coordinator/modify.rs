@@ -127,6 +127,11 @@ impl ModifyOp {
         }))
     }
 
+    /// How many contacts have its row; `None` if it has sent none.
+    pub(crate) fn acknowledged(&self) -> Option<usize> {
+        self.written.as_ref().map(|write| write.quorum.acked())
+    }
+
     fn write_quorum(&self) -> Quorum {
         self.replicas.quorum(self.levels.write)
     }
@@ -444,10 +449,11 @@ impl ModifyOp {
                 cx.env.rename_pusher();
             }
         }
+        // The row is written even if the first member of a group is refused.
+        let is_done = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
             outcome = self.group.end(cx, &outcome);
         }
-        let is_done = matches!(outcome, Outcome::Modified(_));
         let is_awaited = is_done && self.written.as_ref().is_some_and(|write| !write.is_settled());
         if is_awaited || self.is_storing() {
             self.phase = ModifyPhase::Lingering { is_overdue: !is_awaited };

@@ -14,6 +14,7 @@ use super::flush::FlushOp;
 use super::forward::{self, ForwardOp};
 use super::inspect::InspectOp;
 use super::lead::Former;
+use super::ledger::receipt_for;
 use super::modify::{JoinedOp, ModifyOp};
 use super::read::ReadRound;
 use super::replay::ReplayOp;
@@ -29,6 +30,7 @@ use crate::message::{Reason, RequestId};
 use crate::modify::{ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::receipt::Receipt;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::PaxosReply;
 
@@ -71,8 +73,6 @@ pub(crate) enum Action {
     Finish(Outcome),
     /// Whoever waits is told (unless another node has done so), and late answers are still taken in.
     Linger(Option<Outcome>),
-    /// A write that lingers is over: so many replicas have it.
-    Settle(usize),
     /// It is over, and nobody waits.
     Forget,
     /// All of its key is not at hand: it goes on with what is at these places, or waits for all.
@@ -126,7 +126,7 @@ pub(crate) enum Content {
     Versions(Record),
     Digested(u64),
     /// A read-modify-write has ended on its primary.
-    Modified(Result<ModifyReply, ModifyError>),
+    Modified(Result<ModifyReply, ModifyError>, Option<Receipt>),
     Scanned(KeysPage),
     Counted(Vec<KeyCount>),
     /// What was asked of the shell of another node.
@@ -186,6 +186,18 @@ pub(crate) enum AnyOperation {
 }
 
 impl AnyOperation {
+    /// How many nodes have acknowledged every row that it wrote; `None` if it has sent no row.
+    pub(crate) fn acknowledged(&self) -> Option<usize> {
+        match self {
+            AnyOperation::Write(write) => Some(write.acknowledged()),
+            AnyOperation::Modify(modify) => modify.acknowledged(),
+            AnyOperation::Commit(commit) => commit.acknowledged(),
+            AnyOperation::Flush(flush) => flush.acknowledged(),
+            AnyOperation::Restore(restore) => Some(restore.acknowledged()),
+            _ => None,
+        }
+    }
+
     fn get(&mut self) -> &mut dyn Operation {
         match self {
             AnyOperation::Read(read) => &mut **read,
@@ -220,6 +232,8 @@ pub(crate) struct InFlight {
     pub(crate) deadline: MonoMicros,
     pub(crate) key: KeyBuf,
     pub(crate) operation: AnyOperation,
+    /// Its entry in the [ledger](super::ledger), if it lingers after a write.
+    pub(crate) ledger_entry: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -263,7 +277,16 @@ impl Operations {
     ) {
         let (generation, key) = (op.generation, KeyBuf::of(key));
         let (is_lingering, is_put_off) = (false, false);
-        self.slab.insert(InFlight { generation, is_lingering, is_put_off, origin, deadline, key, operation });
+        self.slab.insert(InFlight {
+            generation,
+            is_lingering,
+            is_put_off,
+            origin,
+            deadline,
+            key,
+            operation,
+            ledger_entry: None,
+        });
     }
 
     /// Operation `op`, unless it is over.
@@ -341,16 +364,12 @@ impl Coordinator {
         match action {
             Action::Wait => {}
             Action::Finish(outcome) => {
+                let receipt = self.issue_receipt(op, false);
                 if let Some(origin) = self.remove(shell, now, op) {
-                    self.end(shell, origin, outcome);
+                    self.end_group(shell, now, origin, outcome, receipt);
                 }
             }
             Action::Linger(outcome) => self.linger(shell, now, op, outcome),
-            Action::Settle(acked) => {
-                if let Some(Origin::Client { tag, .. }) = self.remove(shell, now, op) {
-                    shell.settled(tag, acked);
-                }
-            }
             Action::Forget => drop(self.remove(shell, now, op)),
             Action::Narrow(places) => {
                 if let Some(in_flight) = self.operations.get_mut(op) {
@@ -359,9 +378,6 @@ impl Coordinator {
                 self.drive(shell, now, op, |operation, cx| operation.narrowed(cx));
             }
             Action::Lead(former) => self.lead_elsewhere(shell, now, op, former),
-        }
-        for (joined, outcome) in std::mem::take(&mut self.env.ended) {
-            self.conclude(shell, now, joined, Action::Finish(outcome));
         }
     }
 
@@ -375,26 +391,55 @@ impl Coordinator {
         let next = if has_room { operation.linger(cx) } else { operation.on_deadline(cx) };
         self.operations.lingering += 1;
         if let Some(outcome) = outcome {
-            self.end(shell, origin, outcome);
+            let receipt = self.issue_receipt(op, matches!(next, Action::Wait));
+            self.end_group(shell, now, origin, outcome, receipt);
         }
         self.conclude(shell, now, op, next);
     }
 
     fn remove(&mut self, shell: &mut dyn Shell, now: Now, op: OpId) -> Option<Origin> {
         let mut in_flight = self.operations.remove(op)?;
+        if let Some(number) = in_flight.ledger_entry {
+            self.close_ledger_entry(number, &in_flight.operation);
+        }
         let mut cx = Context::new(&mut self.env, shell, now, op, in_flight.key.key());
         in_flight.operation.get().clean_up(&mut cx);
         Some(in_flight.origin)
     }
 
-    /// Tells whoever waits how an operation ended.
+    /// Reports the outcome of an operation, and of those that have joined it. They share its `receipt`.
+    fn end_group(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        origin: Origin,
+        outcome: Outcome,
+        receipt: Option<Receipt>,
+    ) {
+        self.report(shell, origin, outcome, receipt);
+        for (joined, outcome) in std::mem::take(&mut self.env.ended) {
+            if let Some(origin) = self.remove(shell, now, joined) {
+                self.report(shell, origin, outcome, receipt);
+            }
+        }
+    }
+
+    /// Reports the outcome of an operation that has sent no row.
     pub(super) fn end(&mut self, shell: &mut dyn Shell, origin: Origin, outcome: Outcome) {
+        self.report(shell, origin, outcome, None);
+    }
+
+    fn report(&mut self, shell: &mut dyn Shell, origin: Origin, outcome: Outcome, receipt: Option<Receipt>) {
+        let is_read = matches!(origin, Origin::Client { class: OperationClass::Read, .. });
+        let receipt = receipt_for(&outcome, receipt).filter(|_| !is_read);
         match origin {
             Origin::Client { tag, class, level } => {
                 self.env.statistics.count(class, level, &outcome);
-                shell.finish(tag, outcome);
+                shell.finish(tag, outcome, receipt);
             }
-            Origin::Peer { link, request } => shell.respond(link, &forward::answer(request, outcome)),
+            Origin::Peer { link, request } => {
+                shell.respond(link, &forward::answer(request, outcome, receipt))
+            }
             Origin::Nobody => {}
         }
     }

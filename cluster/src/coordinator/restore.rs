@@ -29,6 +29,13 @@ pub(crate) struct RestoreOp {
     awaited: Vec<NodeId>,
 }
 
+impl RestoreOp {
+    /// How many replicas have stored the rows.
+    pub(crate) fn acknowledged(&self) -> usize {
+        self.needed - self.awaited.len()
+    }
+}
+
 impl Operation for RestoreOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         let replicas = cx.env.replicas(cx.key, Quorums::Strict);
@@ -59,6 +66,6 @@ impl Operation for RestoreOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        Action::time_out(self.needed, self.needed - self.awaited.len())
+        Action::time_out(self.needed, self.acknowledged())
     }
 }

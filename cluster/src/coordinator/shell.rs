@@ -10,6 +10,7 @@ use crate::message::{Message, RequestId, ScanRange};
 use crate::modify::Crowd;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
+use crate::receipt::Receipt;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::TransactionId;
@@ -204,17 +205,12 @@ pub trait Shell {
     fn unlock(&mut self, key_hash: u64);
 
     /// The operation started with `tag` has ended. May come before the call that starts it returns.
-    fn finish(&mut self, tag: Tag, outcome: Outcome);
+    ///
+    /// A write has a `receipt` unless it is known to have written nothing. A read has none; for other operations it is meaningless.
+    fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>);
 
     /// A write of `key` with a context has left many siblings, or merged too many: the operator should know.
     fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {
         let _ = (key, crowd);
-    }
-
-    /// No replica of the finished write `tag` will answer any more: `acked` of them have it, stand-ins included (they
-    /// hold the row durably and hand it on). What WAIT counts;
-    /// [`acknowledged`](super::Coordinator::acknowledged) tells the count before.
-    fn settled(&mut self, tag: Tag, acked: usize) {
-        let _ = (tag, acked);
     }
 }

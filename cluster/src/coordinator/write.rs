@@ -29,8 +29,8 @@ use crate::ring::{PLACES_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Writes `value` to `key`, or with `None` deletes it, blindly. Ends in [`Outcome::Written`]. The id is for
-    /// [`acknowledged`](Coordinator::acknowledged); `None` if nothing was sent.
+    /// Writes `value` to `key`, or with `None` deletes it, blindly. Ends in [`Outcome::Written`]. Returns the id of the operation;
+    /// `None` if nothing was sent.
     #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands of the command")]
     pub fn write(
         &mut self,
@@ -92,13 +92,13 @@ struct Again {
 
 impl WriteOp {
     /// How many contacts have the row.
-    pub(crate) fn acked(&self) -> usize {
+    pub(crate) fn acknowledged(&self) -> usize {
         self.round.quorum.acked()
     }
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
-            return if self.round.is_settled() { Action::Settle(self.acked()) } else { Action::Wait };
+            return if self.round.is_settled() { Action::Forget } else { Action::Wait };
         }
         match self.round.verdict() {
             Verdict::Pending => Action::Wait,
@@ -145,7 +145,7 @@ impl Operation for WriteOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        if self.is_finished { Action::Settle(self.acked()) } else { self.round.give_up() }
+        if self.is_finished { Action::Forget } else { self.round.give_up() }
     }
 
     fn linger(&mut self, cx: &mut Context<'_>) -> Action {

@@ -14,6 +14,7 @@ use super::{
 use crate::level::{Consistency, Level, Quorums};
 use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
+use crate::receipt::Receipt;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
@@ -125,7 +126,11 @@ impl<'a> Reader<'a> {
                 let modify = Modify::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
                 Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify }
             }
-            kind::MODIFIED => Message::Modified { request: self.request()?, result: self.modified()? },
+            kind::MODIFIED => Message::Modified {
+                request: self.request()?,
+                receipt: self.receipt()?,
+                result: self.modified()?,
+            },
             kind::TAKE_OVER => Message::TakeOver { key_hash: self.u64()?, asked_at: Hlc(self.u64()?) },
             kind::CLOSING => Message::Closing,
             kind::UNDERWAY => Message::Underway { request: self.request()? },
@@ -230,6 +235,18 @@ impl<'a> Reader<'a> {
         let count = usize::from(self.u8()?);
         let (ids, _) = self.take(count * 8)?.as_chunks::<8>();
         HintTargets::new(ids).filter(|targets| !targets.is_empty()).ok_or(DecodeError::Malformed)
+    }
+
+    fn receipt(&mut self) -> Result<Option<Receipt>, DecodeError> {
+        match self.u8()? {
+            0 => Ok(None),
+            1 => {
+                let receipt;
+                (receipt, self.bytes) = Receipt::decode(self.bytes).map_err(|_| DecodeError::Malformed)?;
+                Ok(Some(receipt))
+            }
+            _ => Err(DecodeError::Malformed),
+        }
     }
 
     fn modified(&mut self) -> Result<Result<ModifyReply, ModifyError>, DecodeError> {

@@ -77,8 +77,9 @@ impl Message<'_> {
                 put_key(out, key);
                 modify.encode(out);
             }
-            Message::Modified { request, result } => {
+            Message::Modified { request, receipt, result } => {
                 put_kind(out, kind::MODIFIED, *request);
+                crate::wire::put_option(out, *receipt, |out, receipt| receipt.encode(out));
                 match result {
                     Ok(reply) => {
                         out.push(0);

@@ -14,7 +14,7 @@
 //! | 6 | Digested | request, digest |
 //! | 7 | Repair | request, key, record |
 //! | 8 | Modify | request, deadline, asked at, is taken over 0 ∣ 1, read level, write level and mode, key, modify |
-//! | 9 | Modified | request, 0 reply ∣ 1 error |
+//! | 9 | Modified | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
 //! | 10 | Failed | request, reason, needed, alive or acked |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
 //! | 12 | Scanned | request, next, { key, digest, expiry } |
@@ -64,6 +64,7 @@ use gyre_storage::{Changes, Hlc, KeyCount, KeyRef, KeysPage, Record, Row, SlotSe
 use crate::level::{Consistency, Level, Quorums};
 use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
+use crate::receipt::Receipt;
 use crate::ring::PLACES_MAX;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
@@ -299,6 +300,8 @@ pub enum Message<'a> {
     /// How a read-modify-write ended.
     Modified {
         request: RequestId,
+        /// How far its row is replicated; `None` if it wrote nothing.
+        receipt: Option<Receipt>,
         /// Its reply, or why what it read refused it.
         result: Result<ModifyReply, ModifyError>,
     },

@@ -137,12 +137,16 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 modify: Modify::Append { value, bytes_max: 100 },
             }
         }
-        10 => Message::Modified { request, result: Ok(ModifyReply::Bytes(value.clone())) },
+        10 => Message::Modified {
+            request,
+            receipt: Some(crate::receipt::Receipt::settled(2)),
+            result: Ok(ModifyReply::Bytes(value.clone())),
+        },
         11 if *choice => Message::Held { request, held: RequestId(*number) },
         12 if *choice && expiry.is_none() => {
             Message::Settle { request, held: RequestId(*number), is_decided: value.is_empty() }
         }
-        11 => Message::Modified { request, result: Err(ModifyError::Overflow) },
+        11 => Message::Modified { request, receipt: None, result: Err(ModifyError::Overflow) },
         12 if *choice => Message::Routed { epoch: *number },
         12 => Message::Failed { request, reason: Reason::Storage },
         13 if *choice => Message::Failed { request, reason: Reason::DiskFull { needed: *db, taking: 1 } },

@@ -1,5 +1,7 @@
 //! What an asynchronous command may do: read, write, modify and scan keys through the worker's coordinator.
 
+mod receipts;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use gyre_storage::{
 };
 
 use crate::client::access::Standing;
+use crate::client::acknowledgements::Acknowledgements;
 use crate::client::acl::{Denial, Origin, User, UserId, authorize};
 use crate::client::commands::client::line;
 use crate::client::commands::gather::gather;
@@ -46,6 +49,15 @@ pub struct Immediate<'a> {
     pub now: Now,
 }
 
+/// What a command accumulates, shared by all copies of its context.
+#[derive(Default)]
+struct Effects {
+    /// What the client must not cache, because it may have changed since it was read.
+    outdated: RefCell<Vec<Outdated>>,
+    /// The receipts of its writes, if it has no connection on this worker.
+    acknowledgements: RefCell<Acknowledgements>,
+}
+
 /// The surroundings of one executing command.
 pub struct Context {
     worker: Rc<Worker>,
@@ -60,8 +72,7 @@ pub struct Context {
     is_kept: bool,
     /// Another connection is told what it must not keep.
     is_redirected: bool,
-    /// What of that it must not keep, as it may have changed since.
-    outdated: Rc<RefCell<Vec<Outdated>>>,
+    effects: Rc<Effects>,
     /// What it is a part of, if it is.
     transaction: Option<Rc<Transaction>>,
     /// Whether a script has called it.
@@ -99,7 +110,7 @@ impl Context {
             levels,
             is_kept: false,
             is_redirected: false,
-            outdated: Rc::default(),
+            effects: Rc::default(),
             transaction: None,
             is_scripted: false,
             user: Cell::new(None),
@@ -153,7 +164,7 @@ impl Context {
             worker: Rc::clone(&self.worker),
             connections: Rc::clone(&self.connections),
             db: self.db.clone(),
-            outdated: Rc::clone(&self.outdated),
+            effects: Rc::clone(&self.effects),
             transaction: self.transaction.clone(),
             user: self.user.clone(),
             ..*self
@@ -191,7 +202,7 @@ impl Context {
 
     /// Hands in the reply of the command, whose number is `sequence`.
     pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
-        let (place, mut outdated) = ((self.place, sequence), self.outdated.take());
+        let (place, mut outdated) = ((self.place, sequence), self.effects.outdated.take());
         if self.is_redirected && !outdated.is_empty() {
             tracking::tell(&self.worker, self.shared(), None, |_| std::mem::take(&mut outdated));
         }
@@ -297,7 +308,7 @@ impl Context {
         if let Some(reader) = copy {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
             if !self.shared().copies.lock().read(key.hash64(), reader, record, self.now()) {
-                self.outdated.borrow_mut().push(Outdated::key(reader, key.key.to_vec()));
+                self.effects.outdated.borrow_mut().push(Outdated::key(reader, key.key.to_vec()));
             }
         }
         match outcome {
@@ -348,7 +359,7 @@ impl Context {
         let outcome = self.worker.ask(|core, shell, now, tag| {
             core.write(shell, now, tag, KeyRef::new(db, key), value, expiry, self.levels.writing());
         });
-        match outcome.await {
+        match self.record(outcome).await {
             Outcome::Written(version) => {
                 self.changed(KeyRef::new(db, key), version).await;
                 Ok(version)
@@ -374,9 +385,10 @@ impl Context {
         let outcome = match &self.transaction {
             Some(transaction) => transaction.modify(self, key, modify).await,
             None => {
-                self.worker
-                    .ask(|core, shell, now, tag| core.modify(shell, now, tag, key, modify, self.levels))
-                    .await
+                let outcome = self
+                    .worker
+                    .ask(|core, shell, now, tag| core.modify(shell, now, tag, key, modify, self.levels));
+                self.record(outcome).await
             }
         };
         match outcome {
@@ -554,7 +566,7 @@ impl Context {
         let outcome = self.worker.ask(|core, shell, now, tag| {
             core.flush(shell, now, tag, databases, self.levels.writing());
         });
-        match outcome.await {
+        match self.record(outcome).await {
             Outcome::Written(_) => {
                 if let Some(transaction) = &self.transaction {
                     transaction.draft.borrow_mut().flush(databases);

@@ -67,6 +67,7 @@ fn run_on(draft: &mut Draft, name: &[u8], words: &[&[u8]]) -> Result<Said, Comma
 /// The collection is large, and not at hand: its leader runs the command, and waits for it.
 async fn read_there(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Answer {
     let commands = command(name, words);
+    let cx = cx.without_receipts();
     answer(cx.ask_leader(KeyRef::new(cx.db(), key), &Modify::Run { commands: &commands }).await?).map(reply)
 }
 

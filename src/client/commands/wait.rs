@@ -1,14 +1,22 @@
 //! `WAIT` and `WAITAOF`: on how many replicas this connection's writes are.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures_util::future::join_all;
+use gyre_cluster::receipt::LedgerId;
 use gyre_protocol::{Reply, integer};
 use gyre_storage::FsyncPolicy;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::connection::Connection;
+use crate::client::errands;
 
-/// How often WAIT checks what has been acknowledged.
-const ACKNOWLEDGEMENT_POLL: Duration = Duration::from_millis(2);
+/// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one before.
+const POLL_MIN: Duration = Duration::from_millis(1);
+const POLL_MAX: Duration = Duration::from_millis(16);
+/// How long WAIT waits for a newer count when the known count already suffices.
+const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 
 /// `WAIT replicas milliseconds`: waits until so many replicas have every write of this connection, and answers how
 /// many have. The node itself counts where it is a replica; Redis leaves its primary out.
@@ -46,23 +54,47 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// How many replicas have acknowledged every write of this connection, as soon as that are `wanted`, or after
-/// `within`. Waits no longer than answers to its writes can come; without a write all live replicas count.
+/// How many replicas have acknowledged the least replicated write of this connection. Returns when that count reaches `wanted`, or after
+/// `within`, but at the latest when no acknowledgement can arrive any more. If the connection has not written, all live replicas count.
 async fn acknowledged(cx: &Context, wanted: usize, within: Option<Duration>) -> usize {
+    // A transaction's own writes are not replicated yet, and a script that runs on another node cannot see its connection's receipts.
+    let has_uncommitted = cx.transaction().is_some_and(|own| own.draft.borrow().written().next().is_some());
+    let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
     let answers_end = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
     let deadline = Instant::now() + within.unwrap_or(answers_end).min(answers_end);
-    let own = cx.connection();
-    let mut blocked = None;
-    loop {
-        let count = own
-            .as_ref()
-            .and_then(|own| cx.worker().step(|turn| own.session.borrow().acknowledgements.count(turn.core)));
-        let acked = count.unwrap_or_else(|| live_replicas(cx));
-        if acked >= wanted || Instant::now() >= deadline {
-            return acked;
+    let count = || own.session.borrow().acknowledgements.count().unwrap_or_else(|| live_replicas(cx));
+    let _blocked = (count() < wanted).then(|| cx.shared().block());
+    let ledgers = own.session.borrow().acknowledgements.ledgers();
+    join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &own, ledger, wanted)))).await;
+    while count() < wanted && Instant::now() < deadline {
+        let _ = timeout_at(deadline, sleep(POLL_MAX)).await;
+    }
+    count()
+}
+
+/// Refreshes the receipts that `own` has from `ledger`, until they count `wanted` replicas or are final. Each ledger is polled separately,
+/// so that an unresponsive node does not delay the others.
+async fn poll(cx: &Context, own: &Connection, ledger: LedgerId, wanted: usize) {
+    let pending = || own.session.borrow().acknowledgements.of_ledger(ledger);
+    let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);
+    let refresh = async || {
+        let receipts = pending();
+        if let Some(refreshed) = errands::refresh_receipts(cx.worker(), ledger, &receipts).await {
+            own.session.borrow_mut().acknowledgements.replace(&receipts, &refreshed);
         }
-        blocked.get_or_insert_with(|| cx.shared().block());
-        tokio::time::sleep(ACKNOWLEDGEMENT_POLL).await;
+    };
+    if is_enough() {
+        let _ = tokio::time::timeout(OPTIONAL_REFRESH_MAX, refresh()).await;
+        return;
+    }
+    let mut pause = POLL_MIN;
+    loop {
+        refresh().await;
+        if is_enough() {
+            return;
+        }
+        sleep(pause).await;
+        pause = POLL_MAX.min(2 * pause);
     }
 }
 

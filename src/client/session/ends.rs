@@ -2,6 +2,7 @@
 
 use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::tracking::Outdated;
 use gyre_protocol::{Reply, Resp, Writer};
 
@@ -13,17 +14,29 @@ use crate::worker::Turn;
 
 impl Session {
     /// Hands the outcome of operation `first` in, which may be that of several commands.
-    pub fn complete(&mut self, first: u32, outcome: &Outcome, turn: &mut Turn<'_>) {
+    pub fn complete(&mut self, first: u32, outcome: &Outcome, receipt: Option<Receipt>, turn: &mut Turn<'_>) {
         if let Some(lookup) = self.take_lookup(first) {
             return self.complete_lookup(lookup, outcome, turn);
         }
         for number in 0..self.take_batch(first) {
-            self.complete_one(first.wrapping_add(number.into()), usize::from(number), outcome, turn);
+            let (sequence, receipt) = (first.wrapping_add(number.into()), receipt.filter(|_| number == 0));
+            self.complete_one(sequence, usize::from(number), outcome, receipt, turn);
         }
     }
 
-    fn complete_one(&mut self, sequence: u32, number: usize, outcome: &Outcome, turn: &mut Turn<'_>) {
+    fn complete_one(
+        &mut self,
+        sequence: u32,
+        number: usize,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        turn: &mut Turn<'_>,
+    ) {
         if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, turn.now.wall.0) {
+            // Only here is the outcome known to be this connection's, and not that of a closed one with the same index.
+            if let Some(receipt) = receipt {
+                self.acknowledgements.add(receipt);
+            }
             let micros = self.record(command, started_us, turn);
             if slowlog::is_slow(turn.config, micros) {
                 // Its arguments are gone: to keep them would cost every hot command time, and few are slow.

@@ -5,6 +5,7 @@ use gyre_cluster::message::Reason;
 use gyre_storage::{Batch, Hlc, Record, StorageError};
 
 use crate::checkers::owed::Promise;
+use crate::checkers::receipts::RowId;
 use crate::node::Node;
 use crate::queue::Micros;
 use crate::surroundings::Env;
@@ -16,6 +17,8 @@ pub(crate) struct Pending {
     pub(crate) waiting: Vec<Waiting>,
     /// The same rows once more, for a mutation that needs them.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
+    /// The keys and versions of the rows in the batch.
+    pub(crate) row_ids: Vec<RowId>,
     /// The hints in the batch.
     pub(crate) hints: Vec<Promise>,
     /// Whether its commit is scheduled.
@@ -44,6 +47,10 @@ impl Node {
             _ => Reason::Storage,
         });
         let is_stored = stored.is_ok();
+        let row_ids = std::mem::take(&mut pending.row_ids);
+        if is_stored {
+            env.receipts.stored(self.index, row_ids, env.queue.now());
+        }
         for hint in hints {
             if is_stored { env.owed.kept(hint) } else { env.owed.excuse(hint.key, hint.version) }
         }

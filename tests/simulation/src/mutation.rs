@@ -96,11 +96,15 @@ pub enum Mutation {
     IncrementUnchecked,
     /// Participants do not notice increments that a transaction has not read.
     IncrementOverlooked,
+    /// `WAIT` counts a replica that was sent the row of a read-modify-write, but has not acknowledged it.
+    WaitOvercounts,
+    /// `WAIT` counts a participant that has not applied a transaction yet.
+    WaitCountsIntents,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 41] = [
+    pub const ALL: [Mutation; 43] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
         Mutation::ArrivalOrder,
@@ -142,6 +146,8 @@ impl Mutation {
         Mutation::RecoveryDelayed,
         Mutation::IncrementUnchecked,
         Mutation::IncrementOverlooked,
+        Mutation::WaitOvercounts,
+        Mutation::WaitCountsIntents,
     ];
 
     /// Its name on the command line.
@@ -188,6 +194,8 @@ impl Mutation {
             Mutation::RecoveryDelayed => "recovery-delayed",
             Mutation::IncrementUnchecked => "increment-unchecked",
             Mutation::IncrementOverlooked => "increment-overlooked",
+            Mutation::WaitOvercounts => "wait-overcounts",
+            Mutation::WaitCountsIntents => "wait-counts-intents",
         }
     }
 
@@ -305,6 +313,7 @@ impl Mutation {
             self,
             Mutation::ValidationSkipped
                 | Mutation::CoordinatorFirst
+                | Mutation::WaitCountsIntents
                 | Mutation::ReadsDoNotWait
                 | Mutation::IntentLostInCrash
                 | Mutation::IntentDropped

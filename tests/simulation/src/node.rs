@@ -188,11 +188,12 @@ impl Node {
         let transactions = Arc::new(TransactionTable::load(log).expect("what was logged can be loaded"));
         let config = CoordinatorConfig {
             large_bytes: LARGE_BYTES,
+            process: self.boot.into(),
             transactions: Arc::clone(&transactions),
             ..CoordinatorConfig::new(id, actor)
         };
-        let worker = |_| {
-            let config = config.clone();
+        let worker = |index: usize| {
+            let config = CoordinatorConfig { worker: index as u16, ..config.clone() };
             let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.requests));
             core.begin_at(topology.plan.routed_since);
             let pending = Pending { batch: store.batch().of_actor(actor), ..Pending::default() };
@@ -308,6 +309,7 @@ impl Node {
         };
         let silences = core.statistics().fallen_silent;
         let result = call(core, &mut shell, now);
+        env.receipts.refresh(node_id(self.index), worker, core);
         env.silences += core.statistics().fallen_silent - silences;
         let idle = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
         if let Some(deadline) = core.next_deadline().or(idle)

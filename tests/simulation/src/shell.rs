@@ -7,6 +7,7 @@ use gyre_cluster::message::{HintTargets, Message, Reason, RequestId, ScanRange};
 use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
 use gyre_cluster::transaction::Intent;
@@ -56,7 +57,14 @@ impl SimShell<'_> {
     /// The record of `key` as this node would answer it; `None` if the disk has failed.
     pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
         let record = self.store.read(key).ok()?;
+        self.note_held(key, &record);
         Some(self.distortion.read(key, record))
+    }
+
+    /// Notes that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may then acknowledge them.
+    fn note_held(&mut self, key: KeyRef<'_>, record: &Record) {
+        let row = (key.hash64(), record.newest_version());
+        self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
     }
 
     /// Whether it would answer that the key has a large collection, which it loads now.
@@ -84,6 +92,7 @@ impl SimShell<'_> {
     /// Notes who waits for a row of the batch.
     fn note_pending(&mut self, waiting: Waiting, row: &Row<'_>) {
         self.env.journal.stored(row);
+        self.pending.row_ids.push((row.key.hash64(), row.version));
         self.pending.waiting.push(waiting);
         if self.distortion.wants_rows() {
             self.pending.rows.push((row.key.key.to_vec(), Record::of_row(row)));
@@ -280,6 +289,7 @@ impl Shell for SimShell<'_> {
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
+            self.note_held(key, &record);
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
@@ -328,7 +338,8 @@ impl Shell for SimShell<'_> {
         }
     }
 
-    fn finish(&mut self, tag: Tag, outcome: Outcome) {
+    fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
+        self.env.receipts.end(tag, &outcome, receipt, self.env.mutation, self.env.queue.now());
         self.env.finished.push((tag, outcome));
     }
 }

@@ -14,6 +14,7 @@ use gyre_storage::{Hlc, Slot};
 
 use crate::checkers::journal::Journal;
 use crate::checkers::owed::Owed;
+use crate::checkers::receipts::ReceiptWatch;
 use crate::event::Event;
 use crate::history::Key;
 use crate::mutation::Mutation;
@@ -34,6 +35,7 @@ pub(crate) struct Env {
     /// Every row ever stamped.
     pub(crate) journal: Journal,
     pub(crate) owed: Owed,
+    pub(crate) receipts: ReceiptWatch,
     pub(crate) mutation: Option<Mutation>,
     /// Keys of which a write has merged siblings, since the world last looked.
     pub(crate) merged_siblings: Vec<usize>,
@@ -96,6 +98,7 @@ impl Env {
             network: Network::new(plan.nodes, plan.weather.clone()),
             journal: Journal::new(plan),
             owed: Owed::default(),
+            receipts: ReceiptWatch::default(),
             mutation: plan.mutation,
             merged_siblings: Vec::new(),
             are_keys_tracked: plan.is_tracking,

@@ -108,6 +108,7 @@ impl World {
         self.checkers.begin(operation);
         let (operation, key) = (operation.clone(), self.plan.keys[operation.key].clone());
         self.begin_copy(&operation);
+        self.env.receipts.begin(tag, key.key_ref().hash64(), now);
         let pad = if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
         // Of strings the length must tell which words there are.
         let pad = if key.kind == Kind::String { 0 } else { pad };

@@ -150,6 +150,7 @@ impl World {
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let name = program::name(program.keys()[0]);
             let (key, value) = (KeyRef::new(0, &name), program::value(id));
+            shell.env.receipts.begin(tag, key.hash64(), shell.env.queue.now());
             let mut commands = Vec::new();
             match program.single(&value, &mut commands) {
                 Some(modify) => core.modify(shell, now, tag, key, &modify, levels),
@@ -222,7 +223,13 @@ impl World {
                 version
             };
             let seen = program.run(id, &mut draft, &Around { now: now.wall, actor, pusher, stamp: &stamp });
-            core.commit(shell, now, tag, draft.into_parts(), levels, is_fresh, held);
+            let parts = draft.into_parts();
+            let rows = parts
+                .iter()
+                .filter(|part| !part.rows.is_absent())
+                .map(|part| (part.key().hash64(), part.rows.newest_version()));
+            shell.env.receipts.begin_transaction(tag, rows.collect());
+            core.commit(shell, now, tag, parts, levels, is_fresh, held);
             seen
         });
         if let (Some(attempt), Some(seen)) = (self.transactions.open.get_mut(&id), seen) {

@@ -178,7 +178,8 @@ impl World {
             if self.env.is_ring_torn {
                 return Err("two plans of the ring were decided for one epoch".into());
             }
-            if let Some(what) = self.violation.take().or_else(|| self.env.journal.violation()) {
+            let violation = self.violation.take().or_else(|| self.env.journal.violation());
+            if let Some(what) = violation.or_else(|| self.env.receipts.violation()) {
                 return Err(what);
             }
         }

@@ -6,7 +6,7 @@ use gyre_simulation::{Failure, Mutation, Options, run_seeds};
 const THREADS: usize = 2;
 
 /// The bug, and within how many seeds it must be caught. `docs/simulation.md` says how many it took.
-const BOUNDS: [(Mutation, u64); 41] = [
+const BOUNDS: [(Mutation, u64); 43] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
     (Mutation::ArrivalOrder, 10),
@@ -48,6 +48,8 @@ const BOUNDS: [(Mutation, u64); 41] = [
     (Mutation::RecoveryDelayed, 30),
     (Mutation::IncrementUnchecked, 30),
     (Mutation::IncrementOverlooked, 30),
+    (Mutation::WaitOvercounts, 5),
+    (Mutation::WaitCountsIntents, 20),
 ];
 
 /// What takes long is caught every night: a rare bug, and those of purging, but for one.

@@ -9,6 +9,7 @@ mod groups;
 mod keepers;
 mod modifies;
 mod reads;
+mod receipts;
 mod recovery;
 mod scans;
 mod serving;
@@ -36,6 +37,7 @@ use crate::message::{Levels, Message, Reason, RequestId, ScanRange};
 use crate::modify::{Crowd, Modify};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::receipt::Receipt;
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, Now};
 use crate::topology::Databases;
@@ -94,7 +96,7 @@ struct Script {
     locks: HashMap<u64, LockedKey<OpId>>,
     handed_on: Vec<(OpId, u64)>,
     finished: Vec<(Tag, Outcome)>,
-    settled: Vec<(Tag, usize)>,
+    receipts: HashMap<Tag, Receipt>,
     crowds: Vec<Crowd>,
 }
 
@@ -204,16 +206,13 @@ impl Shell for Script {
         }
     }
 
-    fn finish(&mut self, tag: Tag, outcome: Outcome) {
+    fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
+        self.receipts.extend(receipt.map(|receipt| (tag, receipt)));
         self.finished.push((tag, outcome));
     }
 
     fn crowded(&mut self, _key: KeyRef<'_>, crowd: Crowd) {
         self.crowds.push(crowd);
-    }
-
-    fn settled(&mut self, tag: Tag, acked: usize) {
-        self.settled.push((tag, acked));
     }
 }
 

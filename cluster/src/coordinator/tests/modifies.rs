@@ -194,7 +194,7 @@ fn it_runs_on_the_first_live_replica_and_the_answer_is_relayed() {
     let mut bench = Bench::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     let tag = bench.modify(&SET_NX, LEVELS);
     assert!(forwarded(&bench, 2) && bench.shell.locks.is_empty());
-    bench.answer(2, |_, request| Message::Modified { request, result: Ok(ModifyReply::Done) });
+    bench.answer(2, |_, request| Message::Modified { request, receipt: None, result: Ok(ModifyReply::Done) });
     assert_eq!(bench.outcome(tag), Outcome::Modified(ModifyReply::Done));
     bench.down(2);
     let tag = bench.modify(&SET_NX, LEVELS);
@@ -235,7 +235,9 @@ fn as_primary_for_a_peer_it_answers_the_peer() {
     let asked = bench.shell.sent[0].to.0;
     bench.serve(asked, &value(1, b"theirs"));
     let result = Ok(ModifyReply::Nil);
-    assert_eq!(bench.responses(), [Message::Modified { request: FORWARDED, result }]);
+    assert!(
+        matches!(&bench.responses()[..], [Message::Modified { request: FORWARDED, result: sent, .. }] if *sent == result)
+    );
     assert!(bench.shell.finished.is_empty() && bench.shell.locks.is_empty());
 }
 

@@ -113,11 +113,19 @@ fn a_change_forwarded_to_a_silent_primary_is_led_by_the_next_replica_within_the_
     assert!(bench.requests(3).is_empty());
     let second = bench.modify(&APPEND, (QUORUM, QUORUM));
     assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { .. })]), "the next replica leads");
-    bench.answer(3, |_, request| Message::Modified { request, result: Ok(ModifyReply::Integer(1)) });
+    bench.answer(3, |_, request| Message::Modified {
+        request,
+        receipt: None,
+        result: Ok(ModifyReply::Integer(1)),
+    });
     assert_eq!(bench.outcome(second), Outcome::Modified(ModifyReply::Integer(1)));
     bench.pass(GIVEN_UP_AFTER - SILENT_AFTER);
     assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { former_primary: Some(_), .. })]));
-    bench.answer(3, |_, request| Message::Modified { request, result: Ok(ModifyReply::Integer(2)) });
+    bench.answer(3, |_, request| Message::Modified {
+        request,
+        receipt: None,
+        result: Ok(ModifyReply::Integer(2)),
+    });
     assert_eq!(bench.outcome(first), Outcome::Modified(ModifyReply::Integer(2)));
 }
 
@@ -132,7 +140,7 @@ fn what_is_under_way_does_not_wait_for_a_peer_that_was_given_up() {
     bench.freeze([2]);
     bench.pass(GIVEN_UP_AFTER + LOOK);
     assert_eq!(bench.outcome(all), timeout(3, 2));
-    assert_eq!(bench.shell.settled, [(write, 2)], "WAIT hears, too");
+    assert_eq!(bench.replicated(write), (2, true), "WAIT hears, too");
     assert_eq!(bench.shell.hints.len(), 2, "both rows are handed over later");
 }
 

@@ -74,7 +74,7 @@ fn the_next_node_clockwise_stands_in_with_a_hint_and_counts() {
     assert!(bench.is_open(tag));
     bench.serve(walk[3].0, &Record::ABSENT);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
-    assert_eq!(bench.shell.settled, [(tag, 3)]);
+    assert_eq!(bench.replicated(tag), (3, true));
     assert!(bench.shell.hints.is_empty() && bench.hints_asked().is_empty(), "one holder is enough");
 }
 
@@ -345,7 +345,9 @@ fn a_node_asked_to_lead_takes_a_place_and_keeps_a_hint() {
     bench.serve(walk[0].0, &theirs);
     let result = Ok(ModifyReply::Integer(42));
     bench.commit(true);
-    assert_eq!(bench.responses(), [Message::Modified { request: FORWARDED, result }]);
+    assert!(
+        matches!(&bench.responses()[..], [Message::Modified { request: FORWARDED, result: sent, .. }] if *sent == result)
+    );
 }
 
 #[test]

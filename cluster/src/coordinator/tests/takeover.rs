@@ -49,7 +49,11 @@ fn if_the_first_replica_does_not_lead_the_second_does() {
 fn what_a_node_that_stops_has_not_answered_another_does() {
     let mut bench = bench();
     let (first, second) = (bench.modify(&ADD, (ONE, ONE)), bench.modify(&ADD, (ONE, ONE)));
-    bench.answer(2, |_, request| Message::Modified { request, result: Ok(ModifyReply::Integer(1)) });
+    bench.answer(2, |_, request| Message::Modified {
+        request,
+        receipt: None,
+        result: Ok(ModifyReply::Integer(1)),
+    });
     bench.core.peer_closes(&mut bench.shell, bench.now, NodeId(3));
     assert!(bench.is_open(second), "it is with another node");
     bench.core.peer_closes(&mut bench.shell, bench.now, NodeId(2));
@@ -105,7 +109,9 @@ fn what_has_not_been_done_the_new_leader_does() {
     bench.serve(2, &record);
     bench.commit(true);
     let result = Ok(ModifyReply::Integer(4));
-    assert_eq!(bench.responses(), [Message::Modified { request: FORWARDED, result }]);
+    assert!(
+        matches!(&bench.responses()[..], [Message::Modified { request: FORWARDED, result: sent, .. }] if *sent == result)
+    );
 }
 
 #[test]

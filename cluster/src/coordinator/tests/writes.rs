@@ -17,9 +17,9 @@ fn a_write_goes_to_all_replicas_and_is_done_when_a_majority_has_it() {
     assert!(bench.is_open(tag));
     bench.serve(3, &Record::ABSENT);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
-    assert!(bench.shell.settled.is_empty());
+    assert_eq!(bench.replicated(tag), (2, false));
     bench.serve(2, &Record::ABSENT);
-    assert_eq!(bench.shell.settled, [(tag, 3)]);
+    assert_eq!(bench.replicated(tag), (3, true));
     assert_eq!(bench.core.in_flight(), 0);
 }
 
@@ -139,22 +139,6 @@ fn operations_over_the_bound_are_refused() {
     assert_eq!(bench.core.in_flight(), 0);
     bench.set(b"v", QUORUM);
     assert_eq!(bench.core.in_flight(), 1);
-}
-
-#[test]
-fn acknowledgements_are_counted_after_the_answer_until_the_deadline() {
-    let mut bench = Bench::new();
-    let tag = bench.tag();
-    let name = bench.key.clone();
-    let key = KeyRef::new(0, name.as_bytes());
-    let op = bench.core.write(&mut bench.shell, bench.now, tag, key, None, None, ONE).unwrap();
-    assert_eq!(bench.core.acknowledged(op), Some(0));
-    bench.commit(true);
-    bench.serve(2, &Record::ABSENT);
-    assert_eq!(bench.core.acknowledged(op), Some(2));
-    assert_eq!(bench.core.in_flight(), 0);
-    bench.wait(2_000);
-    assert_eq!((bench.core.acknowledged(op), &*bench.shell.settled), (None, &[(tag, 2)][..]));
 }
 
 #[test]

@@ -279,6 +279,12 @@ impl CommitOp {
         self.parts.iter().zip(&self.targets).filter(|(part, _)| part.writes())
     }
 
+    /// How many contacts have applied the rows of the least replicated key; `None` unless it has committed a write.
+    pub(crate) fn acknowledged(&self) -> Option<usize> {
+        let lowest = self.writes().map(|(_, target)| target.written.acked()).min();
+        lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
+    }
+
     /// Ends it with an unknown outcome.
     fn time_out(&self) -> Action {
         Action::time_out(

@@ -146,7 +146,7 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
         return Err(CommandError::text("ERR it was written in the future, by this node's clock"));
     }
     cx.worker().room_for(rows.bytes()).await;
-    match cx.worker().ask(|core, shell, now, tag| core.restore(shell, now, tag, key, rows)).await {
+    match cx.record(cx.worker().ask(|core, shell, now, tag| core.restore(shell, now, tag, key, rows))).await {
         Outcome::Written(_) => {
             cx.changed(key, UNKNOWN).await;
             Ok(Reply::Ok)

@@ -12,6 +12,7 @@ mod linear;
 mod modifies;
 mod order;
 pub(crate) mod owed;
+pub(crate) mod receipts;
 mod siblings;
 
 use std::sync::Arc;

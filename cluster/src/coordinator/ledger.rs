@@ -1,0 +1,219 @@
+//! The ledger: the acknowledgement counts of writes that were answered before all of their replicas had replied.
+//!
+//! Each such write gets the next entry number, which its [`Receipt`] names. While the operation lingers, the entry points to it. Afterwards
+//! only the final count remains, run-length encoded, so the whole history of a healthy cluster is one run. Both parts are bounded, and
+//! exceeding a bound can only lower a count.
+
+use std::collections::VecDeque;
+
+use super::Coordinator;
+use super::operation::AnyOperation;
+use super::shell::OpId;
+use crate::outcome::{Failure, Outcome};
+use crate::receipt::{LedgerId, LedgerRange, Receipt};
+
+/// How many entries are kept individually, 16 bytes each. Beyond that, the oldest keeps the count of its receipt.
+const WINDOW_ENTRIES_MAX: usize = 1 << 18;
+/// How many runs are kept, 16 bytes each. Beyond that, the two oldest merge and keep the lower count.
+const RUNS_MAX: usize = 1 << 14;
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    /// The operation, until it stops counting acknowledgements.
+    op: Option<OpId>,
+    acked: u8,
+}
+
+/// The entries from `first` up to the next run, or up to the window, ended with at least `acked` acknowledgements.
+#[derive(Clone, Copy, Debug)]
+struct Run {
+    first: u64,
+    acked: u8,
+}
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// All entries before the window, in order.
+    runs: VecDeque<Run>,
+    /// The number of the first entry of the window.
+    window_start: u64,
+    /// The oldest entry that is still open, and all later ones.
+    window: VecDeque<Entry>,
+}
+
+impl Ledger {
+    /// Adds an entry for `op`, which has `acked` acknowledgements so far, and returns its number.
+    fn open(&mut self, op: OpId, acked: u8) -> u64 {
+        if self.window.len() >= WINDOW_ENTRIES_MAX {
+            self.close(self.window_start, 0);
+        }
+        self.window.push_back(Entry { op: Some(op), acked });
+        self.end() - 1
+    }
+
+    /// Makes the count of entry `number` final. Does nothing if the entry has left the window.
+    fn close(&mut self, number: u64, acked: u8) {
+        let index = number.checked_sub(self.window_start).and_then(|index| usize::try_from(index).ok());
+        let Some(entry) = index.and_then(|index| self.window.get_mut(index)) else { return };
+        *entry = Entry { op: None, acked: entry.acked.max(acked) };
+        while let Some(&Entry { op: None, acked }) = self.window.front() {
+            self.window.pop_front();
+            if self.runs.back().is_none_or(|run| run.acked != acked) {
+                self.push_run(Run { first: self.window_start, acked });
+            }
+            self.window_start += 1;
+        }
+    }
+
+    fn push_run(&mut self, run: Run) {
+        if self.runs.len() >= RUNS_MAX
+            && let Some(oldest) = self.runs.pop_front()
+            && let Some(next) = self.runs.front_mut()
+        {
+            *next = Run { first: oldest.first, acked: oldest.acked.min(next.acked) };
+        }
+        self.runs.push_back(run);
+    }
+
+    /// The number of the next entry.
+    fn end(&self) -> u64 {
+        self.window_start + self.window.len() as u64
+    }
+
+    /// The lowest count among the entries `first..=last`, and whether any of them is open. `current` returns the count of an open entry.
+    /// `None` if the ledger has no such entries.
+    fn lowest(&self, first: u64, last: u64, current: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
+        if first > last || last >= self.end() {
+            return None;
+        }
+        let skipped = if first < self.window_start {
+            self.runs.partition_point(|run| run.first <= first) - 1
+        } else {
+            self.runs.len()
+        };
+        let runs = self.runs.range(skipped..).take_while(|run| run.first <= last);
+        let index = |number: u64| usize::try_from(number.saturating_sub(self.window_start)).ok();
+        let entries = self.window.range(index(first)?..index(last + 1)?);
+        let entries = entries.map(|entry| (entry.op.map_or(entry.acked, &current), entry.op.is_some()));
+        runs.map(|run| (run.acked, false)).chain(entries).reduce(|a, b| (a.0.min(b.0), a.1 || b.1))
+    }
+}
+
+impl Coordinator {
+    /// Returns `receipt` with the current count, which is never lower. A receipt of another ledger, such as one from before a restart,
+    /// becomes final with the count that it has.
+    #[must_use]
+    pub fn refresh(&self, receipt: Receipt) -> Receipt {
+        let current = |op| {
+            let in_flight =
+                self.operations.get(op).expect("an entry is closed when its operation is removed");
+            count(&in_flight.operation).expect("an operation with an entry has written")
+        };
+        let range = receipt.pending.filter(|range| range.ledger == self.ledger_id());
+        match range.and_then(|range| self.ledger.lowest(range.first, range.last, current)) {
+            Some((acked, is_open)) => {
+                Receipt { acked: acked.max(receipt.acked), pending: range.filter(|_| is_open) }
+            }
+            None => Receipt::settled(receipt.acked),
+        }
+    }
+
+    fn ledger_id(&self) -> LedgerId {
+        let config = &self.env.config;
+        LedgerId { node: config.node, process: config.process, worker: config.worker }
+    }
+
+    /// The receipt for what `op` has written, if anything. If the operation `keeps_counting`, it gets a ledger entry.
+    pub(super) fn issue_receipt(&mut self, op: OpId, keeps_counting: bool) -> Option<Receipt> {
+        let ledger = self.ledger_id();
+        let in_flight = self.operations.get_mut(op)?;
+        if let AnyOperation::Forward(forward) = &in_flight.operation {
+            return forward.receipt;
+        }
+        let acked = count(&in_flight.operation)?;
+        in_flight.ledger_entry = keeps_counting.then(|| self.ledger.open(op, acked));
+        let pending =
+            in_flight.ledger_entry.map(|number| LedgerRange { ledger, first: number, last: number });
+        Some(Receipt { acked, pending })
+    }
+
+    /// Records the final count of `operation`, which has the entry `number` and is being removed.
+    pub(super) fn close_ledger_entry(&mut self, number: u64, operation: &AnyOperation) {
+        self.ledger.close(number, count(operation).expect("an operation with an entry has written"));
+    }
+}
+
+fn count(operation: &AnyOperation) -> Option<u8> {
+    operation.acknowledged().map(|acked| u8::try_from(acked).unwrap_or(u8::MAX))
+}
+
+/// The receipt that accompanies `outcome`, of an operation that was issued `receipt`.
+pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option<Receipt> {
+    match outcome {
+        Outcome::Failed(Failure::Timeout { .. }) => receipt.or(Some(Receipt::UNKNOWN)),
+        Outcome::Failed(_) | Outcome::Refused(_) => None,
+        _ => receipt,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Open entries have two acknowledgements by now.
+    fn lowest(ledger: &Ledger, first: u64, last: u64) -> Option<(u8, bool)> {
+        ledger.lowest(first, last, |_| 2)
+    }
+
+    fn add(ledger: &mut Ledger, acked: u8) -> u64 {
+        let number = ledger.open(OpId::default(), 1);
+        ledger.close(number, acked);
+        number
+    }
+
+    #[test]
+    fn every_range_has_the_lowest_count_of_its_entries() {
+        let (mut ledger, counts) = (Ledger::default(), [3, 3, 1, 3, 2, 2, 3, 2, 3, 1, 3]);
+        let open = 7;
+        for (number, acked) in counts.into_iter().enumerate() {
+            if number == open {
+                ledger.open(OpId::default(), 1)
+            } else {
+                add(&mut ledger, acked)
+            };
+        }
+        for last in 0..counts.len() {
+            for first in 0..=last {
+                let expected = (*counts[first..=last].iter().min().unwrap(), (first..=last).contains(&open));
+                assert_eq!(lowest(&ledger, first as u64, last as u64), Some(expected), "{first}..={last}");
+            }
+        }
+        assert_eq!(lowest(&ledger, 3, 11), None);
+        assert_eq!(lowest(&ledger, 0, u64::MAX), None);
+    }
+
+    #[test]
+    fn fully_replicated_writes_take_constant_memory() {
+        let mut ledger = Ledger::default();
+        (0..100_000).for_each(|_| _ = add(&mut ledger, 3));
+        assert_eq!((ledger.runs.len(), ledger.window.len()), (1, 0));
+        assert_eq!(lowest(&ledger, 0, 0), Some((3, false)));
+    }
+
+    #[test]
+    fn exceeding_a_bound_lowers_only_the_oldest_counts() {
+        let mut ledger = Ledger::default();
+        let stuck = ledger.open(OpId::default(), 1);
+        for _ in 0..WINDOW_ENTRIES_MAX {
+            add(&mut ledger, 2);
+            add(&mut ledger, 3);
+        }
+        ledger.close(stuck, 3);
+        assert_eq!((ledger.runs.len(), ledger.window.len()), (RUNS_MAX, 0));
+        assert_eq!(lowest(&ledger, 2, 2), Some((1, false)));
+        let last = ledger.end() - 1;
+        assert_eq!(lowest(&ledger, last, last), Some((3, false)));
+        assert_eq!(lowest(&ledger, last - 1, last - 1), Some((2, false)));
+    }
+}

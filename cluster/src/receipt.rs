@@ -1,0 +1,116 @@
+//! Write receipts: how many replicas have acknowledged a write, and which worker can report a newer count. `WAIT` is built on them.
+//!
+//! A receipt accompanies the outcome of every write, across nodes if the write was forwarded. If acknowledgements are still outstanding,
+//! it names an entry in the ledger of the coordinating worker, which [refreshes](crate::coordinator::Coordinator::refresh) it on request.
+
+use crate::node::NodeId;
+use crate::wire::{Malformed, Reader, put_option};
+
+/// Identifies the ledger of one worker of one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LedgerId {
+    pub node: NodeId,
+    /// Differs after every restart, because entry numbers then begin again at zero.
+    pub process: u64,
+    pub worker: u16,
+}
+
+/// The entries `first..=last` of a ledger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LedgerRange {
+    pub ledger: LedgerId,
+    pub first: u64,
+    pub last: u64,
+}
+
+/// The replication state of one write, or of several that were [merged](Receipt::merge).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    /// At least this many nodes, fallbacks included, have acknowledged each row of each write.
+    pub acked: u8,
+    /// The entries that track further acknowledgements; `None` if `acked` is final.
+    pub pending: Option<LedgerRange>,
+}
+
+impl Receipt {
+    /// The receipt of a write that may have been applied, but that no replica is known to hold.
+    pub const UNKNOWN: Receipt = Receipt::settled(0);
+
+    /// A receipt whose count is final.
+    #[must_use]
+    pub const fn settled(acked: u8) -> Receipt {
+        Receipt { acked, pending: None }
+    }
+
+    /// The ledger that can refresh it; `None` if its count is final.
+    #[must_use]
+    pub fn ledger(&self) -> Option<LedgerId> {
+        self.pending.map(|range| range.ledger)
+    }
+
+    /// One receipt for the writes of both. It never counts more than either, but it can count less: the merged range includes the
+    /// entries between the two, and receipts of different ledgers merge into a final count.
+    #[must_use]
+    pub fn merge(self, other: Receipt) -> Receipt {
+        let ranges = self.pending.zip(other.pending).filter(|(a, b)| a.ledger == b.ledger);
+        let pending =
+            ranges.map(|(a, b)| LedgerRange { first: a.first.min(b.first), last: a.last.max(b.last), ..a });
+        Receipt { acked: self.acked.min(other.acked), pending }
+    }
+
+    /// Appends the count, then an optional node, process, worker, first entry and last entry.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.acked);
+        put_option(out, self.pending, |out, LedgerRange { ledger, first, last }| {
+            out.extend(ledger.node.0.to_le_bytes());
+            out.extend(ledger.process.to_le_bytes());
+            out.extend(ledger.worker.to_le_bytes());
+            out.extend(first.to_le_bytes());
+            out.extend(last.to_le_bytes());
+        });
+    }
+
+    /// Decodes the receipt at the start of `bytes`, and returns it with the remaining bytes.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the bytes are truncated or the range is empty.
+    pub fn decode(bytes: &[u8]) -> Result<(Receipt, &[u8]), Malformed> {
+        let mut reader = Reader::new(bytes);
+        let acked = reader.u8()?;
+        let pending = reader.option(|reader| {
+            let ledger =
+                LedgerId { node: NodeId(reader.u64()?), process: reader.u64()?, worker: reader.u16()? };
+            let (first, last) = (reader.u64()?, reader.u64()?);
+            if first <= last { Ok(LedgerRange { ledger, first, last }) } else { Err(Malformed) }
+        })?;
+        Ok((Receipt { acked, pending }, reader.rest()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pending(acked: u8, worker: u16, first: u64, last: u64) -> Receipt {
+        let ledger = LedgerId { node: NodeId(1), process: u64::MAX, worker };
+        Receipt { acked, pending: Some(LedgerRange { ledger, first, last }) }
+    }
+
+    #[test]
+    fn a_receipt_survives_encoding_and_a_truncated_one_is_rejected() {
+        for receipt in [Receipt::UNKNOWN, pending(2, 7, 5, 9)] {
+            let mut bytes = Vec::new();
+            receipt.encode(&mut bytes);
+            assert!((0..bytes.len()).all(|cut| Receipt::decode(&bytes[..cut]).is_err()));
+            bytes.push(42);
+            assert_eq!(Receipt::decode(&bytes), Ok((receipt, &[42][..])));
+        }
+    }
+
+    #[test]
+    fn only_receipts_of_one_ledger_stay_pending_when_merged() {
+        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 1, 3, 4)), pending(1, 1, 3, 9));
+        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 2, 3, 4)), Receipt::settled(1));
+        assert_eq!(pending(2, 1, 9, 9).merge(Receipt::settled(3)), Receipt::settled(2));
+    }
+}

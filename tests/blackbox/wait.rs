@@ -1,0 +1,173 @@
+//! `WAIT` counts the replicas that have a connection's writes, for every kind of command and wherever it ran.
+
+use std::time::{Duration, Instant};
+
+use crate::support::client::encode;
+use crate::support::{Client, Cluster, Reply};
+
+/// One request, or several in a pipeline, for each path that a write can take. `@` stands for a key; the list `@:full` has elements.
+const WRITES: &[&[&str]] = &[
+    &["SET @ v"],
+    &["SETEX @ 100 v"],
+    &["SET @ v NX"],
+    &["INCR @"],
+    &["INCR @", "INCR @", "INCR @"],
+    &["HSET @ f v"],
+    &["LPUSH @ a", "LPUSH @ b", "LPOP @"],
+    &["DEL @:full"],
+    &["BLPOP @:full 1"],
+    &["BLMOVE @:full @ LEFT LEFT 1"],
+    &["MSET @ v @:other v"],
+    &["MULTI", "INCR @", "SADD @:other m", "EXEC"],
+    &["EVAL redis.call('set',KEYS[1],1) 1 @"],
+    &["VC.SET @  v"],
+];
+
+/// Sends `requests` for `key`, none of which may fail. Two spaces in a row enclose an empty argument.
+fn write(client: &mut Client, requests: &[&str], key: &str) {
+    let lines: Vec<String> = requests.iter().map(|request| request.replace('@', key)).collect();
+    let encoded = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    client.send_raw(&lines.iter().flat_map(encoded).collect::<Vec<u8>>()).unwrap();
+    let replies: Vec<Reply> = lines.iter().map(|_| client.receive().unwrap()).collect();
+    assert!(!replies.iter().any(|reply| matches!(reply, Reply::Error(_))), "{lines:?}: {replies:?}");
+}
+
+#[track_caller]
+fn expect(client: &mut Client, wait: &str, count: i64, after: &str) {
+    assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {after}");
+}
+
+/// The nodes that own `key`, the primary first.
+fn owners(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
+    let replicas = client.run(&format!("GYRE REPLICAS {key}")).field("replicas").unwrap().clone().array();
+    let index = |replica: &Reply| {
+        let address = replica.field("address").unwrap().clone().text();
+        cluster.nodes.iter().position(|node| node.address().to_string() == address).unwrap()
+    };
+    replicas.iter().map(index).collect()
+}
+
+/// A hash tag whose keys have owners that are `wanted`.
+fn tag_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> String {
+    let mut client = cluster.client(0);
+    (0..)
+        .map(|number| format!("{{{number}}}"))
+        .find(|tag| wanted(&owners(cluster, &mut client, tag)))
+        .unwrap()
+}
+
+/// A connection to one of `nodes`, a key and requests, for each node and each kind of write.
+fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
+    let mut setup = cluster.client(0);
+    // The script and the lists are on all replicas before any fault.
+    setup.run("CONSISTENCY ALL");
+    write(&mut setup, &["EVAL redis.call('set',KEYS[1],1) 1 @"], tag);
+    let mut cases = Vec::new();
+    for &node in nodes {
+        for (number, &requests) in WRITES.iter().enumerate() {
+            let key = format!("{tag}:{node}:{number}");
+            write(&mut setup, &["RPUSH @:full a b"], &key);
+            cases.push((cluster.client(node), key, requests));
+        }
+    }
+    cases
+}
+
+#[test]
+fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
+    let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
+    // Node 0 leads the keys, and node 1 forwards to it. Each node is frozen once.
+    for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
+        let tag = tag_with(&cluster, |owners| owners[0] == primary);
+        let mut cases = cases(&cluster, &[primary, other], &tag);
+        cluster.nodes[frozen].freeze_and_wait();
+        for (client, key, requests) in &mut cases {
+            write(client, requests, key);
+            expect(client, "WAIT 3 10", 2, &format!("{requests:?} on {key}"));
+        }
+        cluster.nodes[frozen].thaw();
+        for (client, key, requests) in &mut cases {
+            expect(client, "WAIT 3 10000", 3, &format!("{requests:?} on {key}"));
+        }
+    }
+}
+
+#[test]
+fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
+    let cluster = Cluster::start(3);
+    std::thread::scope(|scope| {
+        for number in 0..6 {
+            let mut client = cluster.client(number % 3);
+            scope.spawn(move || {
+                // Overlapping transactions with different first keys are grouped, retried and routed to one node.
+                let transaction = format!("MSET k{number} v k{} v shared v", (number + 1) % 6);
+                for _ in 0..50 {
+                    write(&mut client, &[&transaction, "INCR n", "INCR n", "SADD set m", "SREM set m"], "");
+                }
+                expect(&mut client, "WAIT 3 10000", 3, "contended writes");
+            });
+        }
+    });
+    let mut client = cluster.client(0);
+    client.run("FLUSHDB");
+    expect(&mut client, "WAIT 3 10000", 3, "FLUSHDB");
+}
+
+#[test]
+fn writes_at_one_reach_the_two_replicas_that_are_up() {
+    let mut cluster = Cluster::start(3);
+    let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |owners| owners[0] == 0));
+    cluster.nodes[2].kill();
+    cluster.wait_noticed(&[2]);
+    for (mut client, key, requests) in cases {
+        client.run("CONSISTENCY ONE");
+        write(&mut client, requests, &key);
+        expect(&mut client, "WAIT 2 10000", 2, &format!("{requests:?} on {key}"));
+        expect(&mut client, "WAIT 3 5", 2, &format!("{requests:?} on {key}"));
+    }
+}
+
+#[test]
+fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
+    let mut cluster = Cluster::start(5);
+    let elsewhere = tag_with(&cluster, |owners| !owners.contains(&4) && !owners.contains(&0));
+    let cases_elsewhere = cases(&cluster, &[0], &elsewhere);
+    let cases_there = cases(&cluster, &[0], &tag_with(&cluster, |owners| owners[2] == 4));
+    let check = |cases: Vec<(Client, String, &[&str])>| {
+        for (mut client, key, requests) in cases {
+            write(&mut client, requests, &key);
+            expect(&mut client, "WAIT 3 5000", 3, &format!("{requests:?} on {key}"));
+        }
+    };
+    cluster.nodes[4].freeze_and_wait();
+    check(cases_elsewhere);
+    cluster.nodes[4].kill();
+    cluster.wait_noticed(&[4]);
+    check(cases_there);
+}
+
+#[test]
+fn a_frozen_primary_neither_delays_wait_nor_counts_after_a_timeout() {
+    let cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000", "--stall-timeout-ms", "2500"]);
+    let key = tag_with(&cluster, |owners| owners[0] == 2);
+    let [mut earlier, mut increment, mut transaction] = [0, 0, 1].map(|node| cluster.client(node));
+    write(&mut earlier, &["INCR @"], &key);
+    cluster.nodes[2].freeze_and_wait();
+    increment.send_raw(format!("INCR {key}\r\n").as_bytes()).unwrap();
+    transaction.send_raw(format!("MSET {key}a v {key}b v\r\n").as_bytes()).unwrap();
+    let started = Instant::now();
+    assert!(earlier.run("WAIT 2 0").integer() >= 2);
+    assert!(earlier.run("WAIT 3 50").integer() >= 2);
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+    for client in [&mut increment, &mut transaction] {
+        assert!(client.receive().unwrap().error().starts_with("TIMEOUT"));
+        expect(client, "WAIT 1 10", 0, "a timeout");
+    }
+}
+
+#[test]
+fn uncommitted_writes_are_on_no_replica() {
+    let cluster = Cluster::start(1);
+    let replies = cluster.client(0).pipeline(&["MULTI", "SET k v", "WAIT 1 0", "EXEC"].map(String::from));
+    assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Integer(0)]));
+}

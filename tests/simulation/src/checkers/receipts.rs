@@ -1,0 +1,149 @@
+//! The count that `WAIT` would report for a write never exceeds the number of nodes that have stored its rows.
+//!
+//! A receipt is checked when the client gets it, and again after every input to the worker that can refresh it.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use gyre_cluster::coordinator::{Coordinator, Tag};
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
+use gyre_storage::Version;
+
+use crate::mutation::Mutation;
+use crate::queue::Micros;
+
+/// The hash of a key, and the version of one of its rows.
+pub(crate) type RowId = (u64, Version);
+
+/// The rows that a receipt is about.
+#[derive(Debug)]
+enum Write {
+    /// Any one row of the key that was first stored in this period. The checker does not learn the version of a read-modify-write's row.
+    AnyRow { key_hash: u64, period: RangeInclusive<Micros> },
+    /// All of these rows.
+    Rows(Vec<RowId>),
+}
+
+/// A receipt that a client holds.
+struct Claim {
+    tag: Tag,
+    receipt: Receipt,
+    write: Write,
+    /// What a mutation adds to the count.
+    surplus: usize,
+}
+
+/// See the [module](self).
+#[derive(Default)]
+pub(crate) struct ReceiptWatch {
+    /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count wrong.
+    holders: BTreeMap<RowId, Vec<usize>>,
+    /// By key hash, the versions in the order in which they were first stored.
+    first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
+    writes: BTreeMap<u64, Write>,
+    /// By node and worker of their ledger.
+    pending: BTreeMap<(NodeId, usize), Vec<Claim>>,
+    violation: Option<String>,
+}
+
+impl ReceiptWatch {
+    /// A client starts the write or read-modify-write `tag`.
+    pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, begun_at: Micros) {
+        self.writes.insert(tag.0, Write::AnyRow { key_hash, period: begun_at..=Micros::MAX });
+    }
+
+    /// A client commits a transaction that writes `rows`.
+    pub(crate) fn begin_transaction(&mut self, tag: Tag, rows: Vec<RowId>) {
+        self.writes.insert(tag.0, Write::Rows(rows));
+    }
+
+    /// `node` has committed `rows`.
+    pub(crate) fn stored(&mut self, node: usize, rows: impl IntoIterator<Item = RowId>, now: Micros) {
+        for row @ (key_hash, version) in rows {
+            let holders = self.holders.entry(row).or_default();
+            if holders.is_empty() {
+                self.first_stored.entry(key_hash).or_default().push((now, version));
+            }
+            if !holders.contains(&node) {
+                holders.push(node);
+            }
+        }
+    }
+
+    /// Operation `tag` has ended.
+    pub(crate) fn end(
+        &mut self,
+        tag: Tag,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        bug: Option<Mutation>,
+        now: Micros,
+    ) {
+        let (Some(write), Some(receipt)) = (self.writes.remove(&tag.0), receipt) else { return };
+        let is_overcounted = match bug {
+            None => false,
+            Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::Modified(_)),
+            Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
+            // Several other bugs forge acknowledgements, and exist to test other checkers.
+            Some(_) => return,
+        };
+        let write = match (write, outcome) {
+            (Write::AnyRow { key_hash, .. }, Outcome::Written(version)) => {
+                Write::Rows(vec![(key_hash, *version)])
+            }
+            (Write::AnyRow { key_hash, period }, Outcome::Modified(_)) => {
+                Write::AnyRow { key_hash, period: *period.start()..=now }
+            }
+            // The row of a write that timed out may be stored later.
+            (write, _) => write,
+        };
+        let surplus = usize::from(is_overcounted && receipt.pending.is_some());
+        self.check(Claim { tag, receipt, write, surplus });
+    }
+
+    /// `core`, the coordinator of `worker` at `node`, has handled an input.
+    pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
+        for claim in self.pending.remove(&(node, worker)).unwrap_or_default() {
+            self.check(Claim { receipt: core.refresh(claim.receipt), surplus: 0, ..claim });
+        }
+    }
+
+    /// How many nodes have stored the least replicated row of `write`.
+    fn held(&self, write: &Write) -> usize {
+        let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
+        let held = match write {
+            Write::Rows(rows) => rows.iter().copied().map(holders).min(),
+            Write::AnyRow { key_hash, period } => {
+                let newest_first = self.first_stored.get(key_hash).into_iter().flatten().rev();
+                let rows = newest_first
+                    .take_while(|(at, _)| at >= period.start())
+                    .filter(|(at, _)| period.contains(at));
+                rows.map(|(_, version)| holders((*key_hash, *version))).max()
+            }
+        };
+        held.unwrap_or(0)
+    }
+
+    fn check(&mut self, claim: Claim) {
+        let held = self.held(&claim.write);
+        let count = usize::from(claim.receipt.acked) + claim.surplus;
+        if count > held {
+            let Claim { tag, write, .. } = &claim;
+            let what = format!(
+                "WAIT counts {count} replicas of write #{}, but {held} have stored it: {write:?}",
+                tag.0
+            );
+            self.violation.get_or_insert(what);
+        }
+        if let Some(ledger) = claim.receipt.ledger() {
+            self.pending.entry((ledger.node, ledger.worker.into())).or_default().push(claim);
+        }
+    }
+
+    /// The first overcount, if there was one.
+    pub(crate) fn violation(&mut self) -> Option<String> {
+        self.violation.take()
+    }
+}
