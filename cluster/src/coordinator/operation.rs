@@ -438,7 +438,7 @@ impl Coordinator {
                 shell.finish(tag, outcome, receipt);
             }
             Origin::Peer { link, request } => {
-                shell.respond(link, &forward::answer(request, outcome, receipt))
+                shell.respond(link, &forward::answer(request, outcome, receipt));
             }
             Origin::Nobody => {}
         }
