@@ -7,6 +7,7 @@ use gyre_storage::{
     UnixMillis, Weigh, Weighed,
 };
 
+use crate::coordinator::TransactionTable;
 use crate::hints::Replayed;
 use crate::node::NodeId;
 use crate::purge::kept::{self, Keeper};
@@ -164,7 +165,10 @@ impl Job {
             Job::RaiseHorizons(raised) => Done::HorizonsRaised(store.raise_purge_horizons(&raised)),
             Job::Purge { slots, keys } => Done::Purged(store.purge_slots(&slots, keys)),
             Job::LookForKept { ring, keeper, clock, forget_before } => {
-                Done::Kept(kept::floor(store, &ring, keeper, clock, forget_before))
+                // Intents are read first: one that is applied meanwhile may leave a hint.
+                let floor =
+                    |intents: Hlc| kept::floor(store, &ring, keeper, clock.min(intents), forget_before);
+                Done::Kept(TransactionTable::oldest_logged_row(store).and_then(floor))
             }
             Job::Count { now, keys } => Done::Counted(store.settle_counts(now, keys)),
             Job::Mend { has_replicas } => Done::Mended(store.mend(has_replicas)),

@@ -2,12 +2,10 @@
 //!
 //! Hints name keys of which others miss rows. Marks say that others miss rows that no hint names. And rows of slots that a
 //! node is no replica of may be left when neither does: because they could not be forgotten at that moment, or because the
-//! node itself counts on them. The first kind is forgotten here, the second for the life of the process. The intents of
-//! transactions in doubt have rows that are yet to be applied.
+//! node itself counts on them. The first kind is forgotten here, the second for the life of the process.
 
 use gyre_storage::{Hlc, KeyRef, SLOTS, Slot, StorageError, Store};
 
-use crate::coordinator::TransactionTable;
 use crate::hints::goes_on_from;
 use crate::node::NodeId;
 use crate::ring::Ring;
@@ -41,8 +39,6 @@ pub fn floor(
         return Ok(Hlc::ZERO);
     }
     let mut floor = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
-    let Ok(transactions) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
-    floor = transactions.oldest_row().map_or(floor, |oldest| oldest.min(floor));
     let mut slot = 0;
     while slot < SLOTS {
         let end = (slot..SLOTS).find(|&at| is_foreign(at) != is_foreign(slot)).unwrap_or(SLOTS);

@@ -6,13 +6,14 @@ use gyre_storage::{Hlc, KeyRef, Record, Store};
 
 use super::transactions::{COMMITTED, id, part};
 use super::{Bench, ONE, QUORUM, timeout};
+use crate::control::{Done, Job};
 use crate::coordinator::TransactionTable;
 use crate::level::Level;
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
-use crate::purge::kept::{self, Keeper};
+use crate::purge::kept::Keeper;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 
 const FIRST: Ballot = Ballot { round: 1, node: 1 };
@@ -244,7 +245,13 @@ fn an_intent_in_doubt_fails_a_strict_read_and_is_ignored_by_a_sloppy_one() {
 fn no_tombstone_is_purged_that_is_newer_than_the_rows_of_an_intent() {
     let (bench, store) = (prepared(), Store::in_memory());
     let keeper = Keeper { node: NodeId(1), actor: 11 };
-    let floor = || kept::floor(&store, &bench.core.env.ring, keeper, Hlc(u64::MAX), Hlc::ZERO).unwrap();
+    let floor = || {
+        let (ring, clock) = (bench.core.env.ring.clone(), Hlc(u64::MAX));
+        match (Job::LookForKept { ring, keeper, clock, forget_before: Hlc::ZERO }).run(&store) {
+            Done::Kept(floor) => floor.unwrap(),
+            other => panic!("{other:?}"),
+        }
+    };
     assert_eq!(floor(), Hlc(u64::MAX));
     let mut batch = store.batch();
     bench.shell.log.iter().for_each(|(key, value)| batch.log(key, Some(value)));

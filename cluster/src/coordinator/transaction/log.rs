@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use gyre_storage::{Hlc, Version};
+use gyre_storage::{Hlc, StorageError, Store, Version};
 
 use super::key_locks::KeyLocks;
 use super::table::{Entry, HeldIntent, Timing, TransactionTable};
@@ -90,6 +90,17 @@ impl TransactionTable {
             table.insert(&mut table.lock(), id, logged.into_entry()?);
         }
         Ok(table)
+    }
+
+    /// The clock of the oldest row that an intent in the log of `store` may still apply. No newer tombstone may be purged.
+    ///
+    /// The greatest clock if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
+    pub(crate) fn oldest_logged_row(store: &Store) -> Result<Hlc, StorageError> {
+        let Ok(table) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
+        let state = table.lock();
+        let parts = state.entries.values().flat_map(|entry| &entry.intent).flat_map(|intent| &intent.parts);
+        let rows = parts.flat_map(|part| part.rows.rows(part.key()));
+        Ok(rows.map(|row| row.version.hlc).fold(Hlc(u64::MAX), Hlc::min))
     }
 }
 

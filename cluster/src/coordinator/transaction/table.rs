@@ -109,13 +109,6 @@ impl TransactionTable {
         self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)
     }
 
-    /// The clock of the oldest row that an intent may still apply.
-    pub(crate) fn oldest_row(&self) -> Option<Hlc> {
-        let state = self.lock();
-        let parts = state.entries.values().flat_map(|entry| &entry.intent).flat_map(|intent| &intent.parts);
-        parts.flat_map(|part| part.rows.rows(part.key())).map(|row| row.version.hlc).min()
-    }
-
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
