@@ -224,6 +224,20 @@ fn at_one_the_rows_are_written_without_a_prepare() {
 }
 
 #[test]
+fn a_replica_counts_once_it_has_acknowledged_each_key() {
+    let mut bench = Bench::new();
+    let (tag, parts) = (bench.tag(), bench.two(&Record::ABSENT));
+    bench.core.commit(&mut bench.shell, bench.now, tag, parts, (ONE, ONE), false, None);
+    bench.commit(false);
+    let request = bench.requests(2)[0].1.question().unwrap();
+    bench.answer(2, |_, request| Message::Applied { request });
+    bench.receive_from(2, Message::Applied { request });
+    assert!(bench.is_open(tag), "a duplicate acknowledges no other key");
+    bench.answer(2, |_, request| Message::Applied { request });
+    assert_eq!(bench.outcome(tag), Outcome::Committed);
+}
+
+#[test]
 fn replicas_that_reject_or_straggle_are_sent_the_rows() {
     for is_rejecting in [true, false] {
         let mut bench = Bench::new();

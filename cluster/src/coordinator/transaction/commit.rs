@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 use gyre_storage::Version;
 
+use self::apply::Repairs;
 use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATING, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
@@ -45,6 +46,7 @@ use crate::transaction::{Members, Part, TransactionId};
 const PREPARING: u8 = 2;
 const VOTING: u8 = 3;
 const DECIDING: u8 = 4;
+/// This round and all later ones number the rows that are sent to nodes without an intent, so that their replies differ.
 const REPAIRING: u8 = 5;
 
 impl Coordinator {
@@ -154,8 +156,8 @@ pub(crate) struct CommitOp {
     counted: Vec<NodeId>,
     /// The decision, once this node has acknowledged one.
     learned: Arc<OnceLock<Decision>>,
-    /// How many acknowledgements of rows are outstanding from nodes that did not prepare them.
-    repairs: BTreeMap<NodeId, usize>,
+    /// The acknowledgements of rows that are outstanding from nodes that did not prepare them.
+    repairs: BTreeMap<NodeId, Repairs>,
     /// A large transaction has until then, whatever the request timeout.
     allowed_until: MonoMicros,
     is_finished: bool,
@@ -359,7 +361,7 @@ impl Operation for CommitOp {
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
             (Phase::Persisting, content) if is_own && response.round == VOTING => self.persisted(cx, content),
-            (_, content) if response.round == REPAIRING => self.repaired(cx, response.from, content),
+            _ if response.round >= REPAIRING => self.repaired(cx, &response),
             _ => {
                 self.count(cx, &response);
                 self.advance(cx)

@@ -1,6 +1,6 @@
 //! After the decision to commit: the rows reach every replica, and the transaction is forgotten.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{CommitOp, DECIDING, PREPARING, Participant, Phase, REPAIRING, Target};
@@ -18,6 +18,40 @@ use crate::transaction::paxos::{Decision, PaxosRequest};
 /// A participant that has not prepared this long after the decision may be waiting for a lock, and later transactions of this node for
 /// it. It is told to stop, and sent the rows.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The requests to store rows that one node has not replied to.
+#[derive(Debug, Default)]
+pub(super) struct Repairs {
+    /// How many there are of each round.
+    outstanding: BTreeMap<u8, usize>,
+    /// The round of the latest.
+    round: u8,
+    /// Whether the node has failed to store a row.
+    has_failed: bool,
+}
+
+impl Repairs {
+    /// Registers a request, and returns its round. Rounds are reused only when all have been used.
+    fn add(&mut self) -> u8 {
+        self.round = self.round.wrapping_add(1).max(REPAIRING);
+        *self.outstanding.entry(self.round).or_default() += 1;
+        self.round
+    }
+
+    /// Registers a reply. Returns whether one of that round was outstanding.
+    fn remove(&mut self, round: u8) -> bool {
+        let Some(count) = self.outstanding.get_mut(&round) else { return false };
+        *count -= 1;
+        if *count == 0 {
+            self.outstanding.remove(&round);
+        }
+        true
+    }
+
+    fn is_waiting(&self) -> bool {
+        !self.outstanding.is_empty()
+    }
+}
 
 impl CommitOp {
     /// The transaction is committed.
@@ -39,9 +73,9 @@ impl CommitOp {
                 .collect::<Vec<_>>()
             {
                 if target.replicas.is_reachable(index) {
-                    _ = others.insert(node)
+                    others.insert(node);
                 } else {
-                    target.written.fail(index)
+                    target.written.fail(index);
                 }
             }
         }
@@ -80,42 +114,44 @@ impl CommitOp {
 
     /// Sends `node` the rows of the keys that it is a participant for, or of those that it is only a contact for.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
-        let request = cx.op.request(REPAIRING);
+        let repairs = self.repairs.entry(node).or_default();
         for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
             let place = target.replicas.index_of(node);
             let Some(index) = place.filter(|_| target.place_of(node).is_some() == is_participant) else {
                 continue;
             };
-            let (key, mut sent) = (part.key(), 0);
+            let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
-                part.rows.each_row(key, |row| {
-                    cx.shell.apply(Ticket::Op(request), row);
-                    sent += 1;
-                });
-            } else if cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
-                sent = 1;
+                part.rows.each_row(key, |row| cx.shell.apply(Ticket::Op(cx.op.request(repairs.add())), row));
             } else {
-                target.written.fail(index);
-                continue;
+                let round = repairs.add();
+                let request = cx.op.request(round);
+                if !cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
+                    repairs.remove(round);
+                    target.written.fail(index);
+                    continue;
+                }
             }
-            *self.repairs.entry(node).or_default() += sent;
             if target.replicas.is_stand_in(index) {
                 cx.keep_hint(node, target.replicas.owner(index), part.rows.newest_version());
             }
         }
     }
 
-    /// `node` has stored rows that it was sent, or has not. The quorums are checked only after its last reply: doing so for each would
+    /// A node has stored rows that it was sent, or has not. The quorums are checked only after its last reply: doing so for each would
     /// take time quadratic in the number of keys.
-    pub(super) fn repaired(&mut self, cx: &mut Context<'_>, node: NodeId, content: &Content) -> Action {
-        let is_stored = matches!(content, Content::Applied | Content::Overtaken { .. });
-        let Some(outstanding) = self.repairs.get_mut(&node) else { return Action::Wait };
-        *outstanding -= 1;
-        if is_stored && *outstanding > 0 {
+    pub(super) fn repaired(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
+        let node = response.from;
+        let Some(repairs) = self.repairs.get_mut(&node) else { return Action::Wait };
+        if !repairs.remove(response.round) {
             return Action::Wait;
         }
-        self.repairs.remove(&node);
+        repairs.has_failed |= !matches!(response.content, Content::Applied | Content::Overtaken { .. });
+        if repairs.is_waiting() {
+            return Action::Wait;
+        }
+        let is_stored = !repairs.has_failed;
         let has_rejected = self.participants.get(&node) == Some(&Participant::Rejected);
         self.each_place(node, |target, index| {
             match (target.place_of(node).is_none() || has_rejected, is_stored) {
@@ -151,12 +187,15 @@ impl CommitOp {
         let is_busy = |participant: &Participant| {
             !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
         };
-        if self.repairs.contains_key(&here) || self.participants.get(&here).is_some_and(is_busy) {
+        if self.repairs.get(&here).is_some_and(Repairs::is_waiting)
+            || self.participants.get(&here).is_some_and(is_busy)
+        {
             return Action::Wait;
         }
         self.locks.give_back(cx.shell);
         if self.is_finished {
-            let is_settled = self.repairs.is_empty() && !self.participants.values().any(is_busy);
+            let is_settled =
+                !self.repairs.values().any(Repairs::is_waiting) && !self.participants.values().any(is_busy);
             return if is_settled { Action::Forget } else { Action::Wait };
         }
         if self.writes().any(|(_, target)| target.written.verdict() == Verdict::Lost) {
