@@ -54,8 +54,6 @@ pub(crate) struct Terms {
 pub(crate) struct Transactions {
     last: u64,
     open: BTreeMap<u64, Attempt>,
-    /// What clients do next, without a pause.
-    follow_ups: BTreeMap<usize, Program>,
     pub(crate) books: Books,
 }
 
@@ -108,9 +106,7 @@ impl World {
         }
         self.transactions.last += 1;
         let id = self.transactions.last;
-        let program = self.transactions.follow_ups.remove(&client);
-        let program =
-            program.unwrap_or_else(|| Program::pick(&mut self.env.random, self.transactions.books.jobs()));
+        let program = Program::pick(&mut self.env.random, self.transactions.books.jobs());
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
         let attempt = Attempt {
             client,
@@ -147,6 +143,9 @@ impl World {
         attempt.committed_at = Some(self.env.queue.now());
         let (worker, program) = (attempt.worker, attempt.program);
         let levels = self.levels();
+        if let (Program::Peek { account }, true) = (program, self.reads_wait_for_intents()) {
+            self.find_visible_transfers(account);
+        }
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let name = program::name(program.keys()[0]);
             let (key, value) = (KeyRef::new(0, &name), program::value(id));
@@ -160,6 +159,26 @@ impl World {
                 None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.writing())),
             }
         });
+    }
+
+    /// Finds the undecided transfers of `account` that any replica shows in their other ledger. A read of this one must show them, too.
+    fn find_visible_transfers(&mut self, account: usize) {
+        let now = self.env.queue.now();
+        for (id, account) in self.transactions.books.undecided_transfers(account, now.saturating_sub(SECOND))
+        {
+            let peek = Program::Peek { account };
+            let name = program::name(peek.keys()[0]);
+            let key = KeyRef::new(0, &name);
+            let replicas = self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.names[id]]);
+            let is_visible = replicas.filter(|node| node.process.is_some()).any(|node| {
+                let mut draft = Draft::default();
+                draft.read(key, node.holds(key));
+                look(peek, &mut draft, now).ledger.contains(&id)
+            });
+            if is_visible {
+                self.transactions.books.mark_visible(id, now);
+            }
+        }
     }
 
     fn levels(&self) -> Levels {
@@ -311,27 +330,24 @@ impl World {
         self.end_transaction(id, end);
     }
 
+    /// A sloppy read ignores an intent that is in doubt for long.
+    fn reads_wait_for_intents(&self) -> bool {
+        self.plan.transactions.is_some_and(|terms| terms.quorums == Quorums::Strict || terms.is_timely)
+    }
+
     /// A plain read of attempt `id` has returned `record`.
     fn read_plainly(&mut self, id: u64, record: Record) {
-        let now = self.env.queue.now();
+        let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
         let mut draft = Draft::default();
         draft.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
         attempt.seen = look(attempt.program, &mut draft, now);
-        // A sloppy read ignores an intent that is in doubt for long.
-        let terms =
-            self.plan.transactions.filter(|terms| terms.quorums == Quorums::Strict || terms.is_timely);
-        let (Program::Peek { account }, Some(_)) = (attempt.program, terms) else {
-            attempt.seen.number = attempt.seen.number.filter(|_| terms.is_some());
+        let (Program::Peek { account }, true) = (attempt.program, is_checked) else {
+            attempt.seen.number = attempt.seen.number.filter(|_| is_checked);
             return;
         };
-        let books = &mut self.transactions.books;
-        let verdict = books.judge_shown(account, &attempt.seen.ledger, (attempt.begun_at, now));
-        // The client looks for the newest transfer in its other ledger at once.
-        let other = attempt.seen.ledger.iter().max().and_then(|&newest| books.other_account(newest, account));
-        if let Some(account) = other.filter(|_| self.env.random.chance(500)) {
-            self.transactions.follow_ups.insert(attempt.client, Program::Peek { account });
-        }
+        let verdict =
+            self.transactions.books.judge_shown(account, &attempt.seen.ledger, (attempt.begun_at, now));
         self.violated(verdict);
     }
 
@@ -371,11 +387,7 @@ impl World {
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
             self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
         }
-        if let (Program::Transfer { from, .. }, End::InDoubt) = (program, end) {
-            self.transactions.follow_ups.insert(client, Program::Peek { account: from });
-        }
-        let is_following = self.transactions.follow_ups.contains_key(&client);
-        let delay = if is_following { 0 } else { self.env.random.below(self.plan.think) + MS };
+        let delay = self.env.random.below(self.plan.think) + MS;
         self.env.queue.after(delay, Event::Client { client });
     }
 

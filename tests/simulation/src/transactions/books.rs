@@ -32,7 +32,7 @@ struct Entry {
     program: Program,
     begun_at: Micros,
     ended: Option<(Micros, End)>,
-    /// When a plain read first showed it.
+    /// When a plain read first showed it, or could have.
     shown_at: Option<Micros>,
 }
 
@@ -141,9 +141,16 @@ impl Books {
         Ok(())
     }
 
-    /// The other account of transfer `id`.
-    pub(super) fn other_account(&self, id: u64, account: usize) -> Option<usize> {
-        self.entries.get(&id)?.other_account(account)
+    /// The transfers of `account` that began after `since`, and that are not known to be committed or aborted, with their other accounts.
+    pub(super) fn undecided_transfers(&self, account: usize, since: Micros) -> Vec<(u64, usize)> {
+        let recent = self.entries.iter().rev().take_while(|(_, entry)| entry.begun_at > since);
+        let undecided = recent.filter(|(_, entry)| entry.must_be_seen(Micros::MAX).is_none());
+        undecided.filter_map(|(id, entry)| Some((*id, entry.other_account(account)?))).collect()
+    }
+
+    /// A read at ONE could show transfer `id` before `now`.
+    pub(super) fn mark_visible(&mut self, id: u64, now: Micros) {
+        self.entries.get_mut(&id).expect("the transfer has begun").shown_at.get_or_insert(now - 1);
     }
 
     /// Judges the value of the sequence that `program` has read or made between `since` and `now`.
