@@ -230,6 +230,7 @@ mod tests {
     use std::sync::Arc;
 
     use gyre_cluster::frame::Reassembler;
+    use gyre_cluster::level::Consistency;
     use gyre_cluster::message::HintTargets;
     use gyre_storage::{Body, Cell, KeyRef, Row, Version};
     use tokio::io::AsyncReadExt;
@@ -312,7 +313,11 @@ mod tests {
         assert!(!outboxes.have_room(now, true) && outboxes.have_room(now, false));
         assert!(outboxes.send(
             PEER.node,
-            &Message::Digest { request: RequestId(2), key: KeyRef::new(0, b"k") },
+            &Message::Digest {
+                request: RequestId(2),
+                level: Consistency::One.into(),
+                key: KeyRef::new(0, b"k")
+            },
             hlc
         ));
         outboxes.flush();

@@ -44,7 +44,7 @@ impl Coordinator {
                 self.accept(shell, now, from, (link, request), (offer, holds), &row);
             }
             Message::Prepare { request, bytes } => {
-                self.serve_prepare(shell, now, from, (link, request), bytes)
+                self.serve_prepare(shell, now, from, (link, request), bytes);
             }
             Message::Settle { request, held, is_decided } => {
                 self.settle(shell, now, from, (link, request), held, is_decided);
@@ -68,7 +68,7 @@ impl Coordinator {
                 self.serve_read(shell, now, ticket(request, answer), key, level);
             }
             Message::Digest { request, level, key } => {
-                self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level)
+                self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level);
             }
             Message::TakeOver { key_hash, asked_at } => shell.take_over(key_hash, asked_at),
             Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify } => {

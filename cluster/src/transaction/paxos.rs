@@ -177,7 +177,7 @@ impl Proposer {
                 self.highest_vote = self.highest_vote.max(accepted);
             }
             (Some(PaxosReply::Accepted(ballot)), Some(_)) if ballot == self.ballot => {
-                self.granted |= acceptor
+                self.granted |= acceptor;
             }
             (Some(PaxosReply::Promised { .. } | PaxosReply::Accepted(_)), _) => {}
             (Some(PaxosReply::Abstained), _) if self.ballot != Ballot::ZERO => self.abstained |= acceptor,

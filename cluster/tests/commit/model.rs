@@ -159,7 +159,7 @@ impl Transaction {
                 match (self.handle(node, request), &mut state.phase, acceptor) {
                     _ if is_reply_lost => {}
                     (reply, Phase::Proposing { proposer, .. }, Some(index)) => {
-                        proposer.on_reply(index, Some(reply))
+                        proposer.on_reply(index, Some(reply));
                     }
                     (PaxosReply::Decided(_), Phase::Applying { applied, .. }, _) => *applied |= bit(to),
                     _ => {}
@@ -169,11 +169,11 @@ impl Transaction {
                 match (self.handle(node, request), &mut state.nodes[from].recovery, acceptor) {
                     _ if is_reply_lost => {}
                     (PaxosReply::Decided(_), Some(Recovery::Announcing { acknowledged }), _) => {
-                        *acknowledged |= bit(to)
+                        *acknowledged |= bit(to);
                     }
                     (PaxosReply::Rejected(_), ..) => {}
                     (reply, Some(Recovery::Proposing(proposer)), Some(index)) => {
-                        proposer.on_reply(index, Some(reply))
+                        proposer.on_reply(index, Some(reply));
                     }
                     _ => {}
                 }
@@ -351,7 +351,7 @@ impl Model for Transaction {
             |replicas: &u8| 2 * (replicas & state.prepared).count_ones() > replicas.count_ones();
         match state.phase {
             Phase::Preparing if self.keys.iter().all(has_majority) => {
-                actions.extend([Action::Propose, Action::Abort])
+                actions.extend([Action::Propose, Action::Abort]);
             }
             Phase::Preparing => actions.push(Action::Abort),
             Phase::Ended => {}

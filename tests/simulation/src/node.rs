@@ -392,7 +392,7 @@ impl Node {
             {
                 let cancel = Message::Cancel { request, transaction };
                 self.step(env, worker, |core, shell, now| {
-                    core.receive(shell, now, node_id(from), link, cancel)
+                    core.receive(shell, now, node_id(from), link, cancel);
                 });
                 message
             }

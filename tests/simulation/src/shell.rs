@@ -242,7 +242,7 @@ impl Shell for SimShell<'_> {
         match ticket {
             Ticket::Op(_) | Ticket::Versions(_) => self.note_stamped(row),
             Ticket::Peer { .. } | Ticket::Accepted { .. } | Ticket::Transaction(_) | Ticket::Nobody => {
-                self.env.journal.received(row)
+                self.env.journal.received(row);
             }
         }
         self.open_batch();

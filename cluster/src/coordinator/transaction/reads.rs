@@ -69,7 +69,7 @@ impl Coordinator {
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.housekeeping.blocked_reads.push(read),
                 Some(_) if read.quorums == Quorums::Strict => {
-                    self.done(shell, now, read.ticket, Err(Reason::InDoubt))
+                    self.done(shell, now, read.ticket, Err(Reason::InDoubt));
                 }
                 _ => {
                     if let Some(record) = shell.read(read.ticket, read.key.key()) {
