@@ -70,7 +70,9 @@ fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
     disk.set_room(Some(0));
-    commit(&store, &[Row { cell: Cell::Counter { actor: 7 }, ..row(b"c", 1, body) }]).unwrap_err();
+    let mut batch = store.batch().of_actor(7);
+    batch.push(&Row { cell: Cell::Counter { actor: 7 }, ..row(b"c", 1, body) });
+    store.commit(&mut batch).unwrap_err();
     assert!(!store.accepts_own_cells());
     disk.set_room(None);
     store.maintain(0);
