@@ -8,6 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use gyre_cluster::coordinator::TransactionTable;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::starts::Starts;
@@ -103,6 +104,7 @@ pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     if store.meta_get(META_NODE_ID)?.is_none() || is_left_for(store, name)? {
         return Ok(());
     }
+    TransactionTable::clear_log(store)?;
     // Who missed what, by node, tells nobody anything any more. Marked slots are compared, or handed to whom they belong to now.
     let mut pass = Some(ExpiryPass::default());
     while let Some(step) = pass {

@@ -102,7 +102,7 @@ pub async fn moving<T>(
                 Ticket::Peer { link, request, .. } | Ticket::Accepted { link, request, .. } => {
                     turn.shell.respond(link, &Message::Underway { request });
                 }
-                Ticket::Transaction(_) | Ticket::Nobody => {}
+                Ticket::Transaction(_) | Ticket::LogDeletion(_) | Ticket::Nobody => {}
             });
         }
     }

@@ -206,7 +206,11 @@ pub fn wants_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
         Ticket::Peer { answer, .. } => answer == PeerAnswer::Digested,
-        Ticket::Op(_) | Ticket::Accepted { .. } | Ticket::Transaction(_) | Ticket::Nobody => false,
+        Ticket::Op(_)
+        | Ticket::Accepted { .. }
+        | Ticket::Transaction(_)
+        | Ticket::LogDeletion(_)
+        | Ticket::Nobody => false,
     }
 }
 

@@ -212,7 +212,10 @@ impl Coordinator {
         let failure = result.as_ref().err().copied();
         let content = result.unwrap_or_else(Content::Refused);
         match ticket {
-            Ticket::Nobody => {}
+            Ticket::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
+                self.env.delete_again(now.mono, key)
+            }
+            Ticket::LogDeletion(_) | Ticket::Nobody => {}
             Ticket::Transaction(id) => self.transaction_written(shell, now, id, failure),
             Ticket::Peer { link, request, answer } => {
                 shell.respond(link, &serve::answer(request, answer, content));

@@ -15,6 +15,9 @@ use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::TransactionId;
 
+/// The key of an entry of the transaction log.
+pub(super) type LogKey = [u8; 20];
+
 /// The shell's name for an operation it started; comes back with the outcome. Means nothing to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag(pub u64);
@@ -78,6 +81,8 @@ pub enum Ticket {
     Accepted { link: LinkId, request: RequestId, key_hash: u64 },
     /// For the write of a transaction's intent, record or rows.
     Transaction(TransactionId),
+    /// For the deletion of an entry of the transaction log.
+    LogDeletion(LogKey),
     /// For nobody: no result is wanted (bringing one does no harm).
     Nobody,
 }

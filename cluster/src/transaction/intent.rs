@@ -71,6 +71,8 @@ pub struct Intent {
     pub id: TransactionId,
     /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the younger aborts.
     pub(crate) started_at: Hlc,
+    /// The size of all keys and rows that the transaction writes, at any node. Its participants allow time in proportion.
+    pub(crate) total_bytes: u32,
     pub(crate) quorums: Quorums,
     /// `None` if the transaction only reads: the participant then validates, and persists nothing.
     pub(crate) members: Option<Members>,

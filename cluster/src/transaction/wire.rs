@@ -1,7 +1,7 @@
 //! The encoding of intents, transaction records and Paxos messages, between nodes and in the transaction log.
 //!
 //! ```text
-//! intent  = id: hlc u64, node u64 | started_at u64 | is_strict u8 | option of members | { part }
+//! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
 //! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
 //! part    = database u8 | is_validated u8 | key: length varint, bytes | seen u64 | rows: length varint, record
 //! record  = promised: ballot | option of vote | option of decision u8
@@ -32,6 +32,7 @@ impl Intent {
         for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
             out.extend_from_slice(&number.to_le_bytes());
         }
+        out.extend_from_slice(&self.total_bytes.to_le_bytes());
         out.push(u8::from(self.quorums == Quorums::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
@@ -50,7 +51,7 @@ impl Intent {
     pub fn decode(bytes: &[u8]) -> Result<Intent, Malformed> {
         let mut reader = Reader::new(bytes);
         let id = TransactionId(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? });
-        let started_at = Hlc(reader.u64()?);
+        let (started_at, total_bytes) = (Hlc(reader.u64()?), reader.u32()?);
         let quorums = if reader.bool()? { Quorums::Strict } else { Quorums::Sloppy };
         let members = reader.option(Members::read)?;
         let mut parts = Vec::new();
@@ -60,7 +61,7 @@ impl Intent {
             let rows = Record::decode(sized(&mut reader)?).map_err(|_| Malformed)?;
             parts.push(Part { key, seen, rows, is_validated });
         }
-        Ok(Intent { id, started_at, quorums, members, parts })
+        Ok(Intent { id, started_at, total_bytes, quorums, members, parts })
     }
 }
 
@@ -223,7 +224,7 @@ mod tests {
             flip in any::<(prop::sample::Index, u8)>(),
         ) {
             let id = TransactionId(Version { hlc: Hlc(7), node: 3 });
-            let intent = Intent { id, started_at: Hlc(5), quorums: Quorums::Strict, members, parts };
+            let intent = Intent { id, started_at: Hlc(5), total_bytes: 9, quorums: Quorums::Strict, members, parts };
             let mut bytes = intent.encode();
             prop_assert_eq!(Intent::decode(&bytes), Ok(intent));
             let _ = Intent::decode(&bytes[..cut.index(bytes.len())]);

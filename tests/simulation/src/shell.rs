@@ -241,7 +241,11 @@ impl Shell for SimShell<'_> {
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
         match ticket {
             Ticket::Op(_) | Ticket::Versions(_) => self.note_stamped(row),
-            Ticket::Peer { .. } | Ticket::Accepted { .. } | Ticket::Transaction(_) | Ticket::Nobody => {
+            Ticket::Peer { .. }
+            | Ticket::Accepted { .. }
+            | Ticket::Transaction(_)
+            | Ticket::LogDeletion(_)
+            | Ticket::Nobody => {
                 self.env.journal.received(row);
             }
         }

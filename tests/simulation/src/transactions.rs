@@ -330,9 +330,9 @@ impl World {
         self.end_transaction(id, end);
     }
 
-    /// A sloppy read ignores an intent that is in doubt for long.
+    /// A sloppy read ignores an intent whose acceptors are on the other side of a partition.
     fn reads_wait_for_intents(&self) -> bool {
-        self.plan.transactions.is_some_and(|terms| terms.quorums == Quorums::Strict || terms.is_timely)
+        self.plan.transactions.is_some_and(|terms| terms.is_isolated)
     }
 
     /// A plain read of attempt `id` has returned `record`.

@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use gyre_storage::{Hlc, KeyRef, Record, Store};
 
-use super::transactions::{COMMITTED, id, part};
+use super::transactions::{COMMITTED, id, members, part};
 use super::{Bench, ONE, QUORUM, timeout};
 use crate::control::{Done, Job};
 use crate::coordinator::TransactionTable;
-use crate::level::Level;
+use crate::level::{Level, Quorums};
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::purge::kept::Keeper;
+use crate::transaction::Intent;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 
 const FIRST: Ballot = Ballot { round: 1, node: 1 };
@@ -227,17 +228,66 @@ fn a_quorum_read_waits_for_an_intent_and_a_read_at_one_does_not() {
 }
 
 #[test]
-fn an_intent_in_doubt_fails_a_strict_read_and_is_ignored_by_a_sloppy_one() {
-    for is_strict in [true, false] {
+fn without_fallbacks_an_intent_in_doubt_fails_sloppy_reads_too() {
+    for level in [Level::strict(QUORUM), QUORUM.into()] {
         let mut bench = prepared();
-        bench.read_for_peer(if is_strict { Level::strict(QUORUM) } else { QUORUM.into() });
+        bench.read_for_peer(level);
         bench.wait(1_250);
-        let request = RequestId(8);
-        let expected = match is_strict {
-            true => Message::Failed { request, reason: Reason::InDoubt },
-            false => Message::Found { request, record: Record::ABSENT },
-        };
-        assert_eq!(bench.responses(), [expected]);
+        assert_eq!(bench.responses(), [Message::Failed { request: RequestId(8), reason: Reason::InDoubt }]);
+    }
+}
+
+#[test]
+fn a_participant_with_a_small_part_waits_for_a_large_transaction() {
+    let mut bench = Bench::new();
+    let (parts, quorums, members) =
+        (vec![part("small", &Record::ABSENT, true)], Quorums::Strict, Some(members()));
+    let intent = Intent { id: id(5), started_at: Hlc(5), total_bytes: 100 << 20, quorums, members, parts };
+    bench.receive_from(2, Message::Prepare { request: RequestId(5), bytes: &intent.encode() });
+    bench.commit(true);
+    bench.wait(5_000);
+    assert!(bench.requests(3).is_empty() && bench.shell.logging.is_empty(), "no recovery has begun");
+}
+
+#[test]
+fn a_deletion_that_a_full_disk_rejects_is_repeated() {
+    let mut bench = prepared();
+    bench.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
+    bench.wait(50);
+    let (ticket, ..) = bench.shell.logging.pop().unwrap();
+    bench.core.applied(&mut bench.shell, bench.now, ticket, Err(Reason::NO_ROOM));
+    bench.wait(50);
+    bench.commit(true);
+    assert!(bench.shell.log.is_empty());
+}
+
+#[test]
+fn the_remainder_of_an_intent_persists_no_vote() {
+    let mut bench = prepared();
+    // Only the second chunk is left.
+    let (mut key, chunk) = bench.shell.log.pop_first().unwrap();
+    *key.last_mut().unwrap() = 2;
+    bench.shell.log.insert(key, chunk);
+    let mut bench = bench.restarted();
+    bench.paxos_from(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    assert!(bench.shell.logging.is_empty());
+    assert!(matches!(bench.responses()[..], [Message::Failed { reason: Reason::Busy, .. }]));
+}
+
+#[test]
+fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_the_rest() {
+    for is_committed in [true, false] {
+        let (mut bench, store) = (prepared(), Store::in_memory());
+        if is_committed {
+            bench.paxos_from(2, 5, PaxosRequest::Decide(Decision::Commit));
+            bench.commit(true);
+        }
+        let mut batch = store.batch();
+        bench.shell.log.iter().for_each(|(key, value)| batch.log(key, Some(value)));
+        store.commit(&mut batch).unwrap();
+        TransactionTable::clear_log(&store).unwrap();
+        assert!(store.transaction_log().unwrap().is_empty());
+        assert_eq!(store.read(KeyRef::new(0, bench.key.as_bytes())).unwrap().is_absent(), !is_committed);
     }
 }
 

@@ -4,6 +4,7 @@ use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 use super::{ASKED_AT, Bench, LINK, ONE, QUORUM, unavailable, value, version};
 use crate::coordinator::Tag;
+use crate::gossip::StoreState;
 use crate::key::KeyBuf;
 use crate::level::Quorums;
 use crate::message::{Message, Reason, RequestId};
@@ -68,7 +69,8 @@ impl Bench {
     /// Node 2 asks this node to prepare `parts` of transaction [`id`]`(started_at)`, by the request of the same number.
     pub(super) fn ask_to_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
         let (id, quorums, members) = (id(started_at), Quorums::Strict, Some(members()));
-        let bytes = Intent { id, started_at: Hlc(started_at), quorums, members, parts }.encode();
+        let bytes =
+            Intent { id, started_at: Hlc(started_at), total_bytes: 0, quorums, members, parts }.encode();
         self.receive_from(2, Message::Prepare { request: RequestId(started_at), bytes: &bytes });
     }
 
@@ -224,6 +226,22 @@ fn at_one_the_rows_are_written_without_a_prepare() {
 }
 
 #[test]
+fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
+    let mut bench = Bench::new();
+    bench.core.set_store(StoreState::Full);
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    [2, 3].into_iter().for_each(|node| bench.prepares(node));
+    assert!(bench.shell.logging.is_empty(), "it does not vote");
+    for node in [2, 3] {
+        bench.votes(node, PaxosRequest::Commit { is_decisive: false }, PaxosReply::Accepted(Ballot::ZERO));
+    }
+    for node in [2, 3] {
+        bench.votes(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+    }
+    assert_eq!(bench.outcome(tag), Outcome::Committed);
+}
+
+#[test]
 fn a_replica_counts_once_it_has_acknowledged_each_key() {
     let mut bench = Bench::new();
     let (tag, parts) = (bench.tag(), bench.two(&Record::ABSENT));
@@ -324,7 +342,7 @@ fn the_older_transaction_waits_and_the_younger_is_rejected() {
     let (id, quorums, members) =
         (TransactionId(Version { hlc: Hlc(6), node: 3 }), Quorums::Strict, Some(members()));
     let parts = vec![part("b", &Record::ABSENT, true)];
-    let bytes = Intent { id, started_at: Hlc(6), quorums, members, parts }.encode();
+    let bytes = Intent { id, started_at: Hlc(6), total_bytes: 0, quorums, members, parts }.encode();
     bench.receive_from(3, Message::Prepare { request: RequestId(6), bytes: &bytes });
     assert_eq!(bench.responses()[1..], [Message::Failed { request: RequestId(6), reason: Reason::Busy }]);
     bench.prepare_keys(3, &["a", "c"]);

@@ -15,14 +15,13 @@ use gyre_storage::{Hlc, StorageError, Store, Version};
 
 use super::key_locks::KeyLocks;
 use super::table::{Entry, HeldIntent, Timing, TransactionTable};
-use crate::transaction::paxos::TransactionRecord;
+use crate::coordinator::shell::LogKey;
+use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, Members, TransactionId};
 use crate::wire::{Malformed, Reader};
 
 /// No single write of the log keeps the other writers of the store waiting for long.
 const CHUNK_BYTES: usize = 1 << 20;
-
-pub(super) type LogKey = [u8; 20];
 
 fn key(id: TransactionId, index: u32) -> LogKey {
     let mut key = [0; 20];
@@ -90,6 +89,26 @@ impl TransactionTable {
             table.insert(&mut table.lock(), id, logged.into_entry()?);
         }
         Ok(table)
+    }
+
+    /// Empties the log of `store`, whose node is leaving its cluster for good and can no longer ask the acceptors.
+    ///
+    /// Intents that are known to be committed are applied. All others are discarded, as is a malformed log.
+    ///
+    /// # Errors
+    /// The store has failed; the log is then unchanged.
+    pub fn clear_log(store: &Store) -> Result<(), StorageError> {
+        let (log, mut batch) = (store.transaction_log()?, store.batch());
+        log.keys().for_each(|key| batch.log(key, None));
+        let table = TransactionTable::load(log).unwrap_or_default();
+        for entry in
+            table.lock().entries.values().filter(|entry| entry.record.decision == Some(Decision::Commit))
+        {
+            for part in entry.intent.iter().flat_map(|intent| &intent.parts).filter(|part| part.writes()) {
+                part.rows.each_row(part.key(), |row| batch.push(row));
+            }
+        }
+        store.commit(&mut batch).map(drop)
     }
 
     /// The clock of the oldest row that an intent in the log of `store` may still apply. No newer tombstone may be purged.

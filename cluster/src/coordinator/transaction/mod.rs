@@ -27,8 +27,8 @@ pub(super) use prepare::PrepareOp;
 pub(super) use recovery::RecoveryOp;
 pub use table::TransactionTable;
 
-use self::log::LogKey;
 use self::reads::BlockedRead;
+use crate::coordinator::shell::LogKey;
 use crate::time::MonoMicros;
 
 /// What one worker keeps about transactions, beside the [`TransactionTable`] of its node.

@@ -11,7 +11,7 @@ use super::table::{Entry, HeldIntent, State, Timing};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Environment;
 use crate::coordinator::operation::Content;
-use crate::coordinator::shell::{LinkId, Shell, Ticket};
+use crate::coordinator::shell::{LinkId, LogKey, Shell, Ticket};
 use crate::message::{Message, Reason, RequestId};
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
@@ -98,7 +98,9 @@ impl Environment {
         request: PaxosRequest,
         requester: Requester,
     ) -> Option<Content> {
-        if let Some(members) = members.filter(|_| request.creates_record()) {
+        if let Some(members) =
+            members.filter(|members| request.creates_record() && members.nodes.contains(&self.config.node))
+        {
             self.register(now, id, Entry::new(members.clone(), None, self.timing(now, 0)));
         }
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
@@ -126,7 +128,8 @@ impl Environment {
         let Some(entry) = state.entries.get_mut(&id) else {
             return Some(Content::Voted(PaxosReply::Rejected(Ballot::ZERO)));
         };
-        if entry.write.is_some() {
+        // An entry without members is the remainder of an intent, and about to be deleted.
+        if entry.write.is_some() || entry.members.acceptors.is_empty() {
             return Some(Content::Refused(Reason::Busy));
         }
         let (record, reply) = handle(entry);
@@ -284,7 +287,13 @@ impl Environment {
     }
 
     pub(super) fn delete_obsolete(&mut self, shell: &mut dyn Shell) {
-        self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::Nobody, &key, None));
+        self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
+    }
+
+    /// Repeats the deletion of a log entry that a full disk has rejected. Left there, its intent would hold back tombstone GC.
+    pub(in crate::coordinator) fn delete_again(&mut self, now: MonoMicros, key: LogKey) {
+        self.housekeeping.obsolete.push(key);
+        self.schedule_check(now);
     }
 }
 

@@ -145,10 +145,10 @@ impl PrepareOp {
             cx.shell.respond(link, &Message::Prepared { request });
             return Action::Forget;
         };
-        if members.epoch < cx.env.fence {
+        if members.epoch < cx.env.fence || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::NotReplica));
         }
-        let timing = cx.env.timing(cx.now.mono, self.encoded.len());
+        let timing = cx.env.timing(cx.now.mono, self.intent.total_bytes as usize);
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
         let intent = HeldIntent { parts, locks, unlogged: Some(std::mem::take(&mut self.encoded)) };
         if let Some(rejected) = cx.env.register(cx.now.mono, id, Entry::new(members, Some(intent), timing)) {

@@ -30,7 +30,8 @@ pub(super) struct BlockedRead {
 }
 
 impl Environment {
-    /// As [`Shell::read`], for a read at `level`. An intent that is in doubt fails a strict read, and is ignored by a sloppy one.
+    /// As [`Shell::read`], for a read at `level`. An intent that is in doubt fails the read, unless a sloppy one may
+    /// [ignore](super::table::Timing::is_partitioned) it.
     pub(crate) fn read_committed(
         &mut self,
         shell: &mut dyn Shell,
@@ -63,15 +64,15 @@ impl Coordinator {
             let state = self.env.config.transactions.lock();
             let earlier = state
                 .blocking(read.key.key().hash64(), false)
-                .filter(|entry| entry.sequence <= read.last_entry);
+                .filter(|entry| entry.sequence <= read.last_entry && entry.timing.applies_to(read.quorums));
             let in_doubt_at = earlier.map(|entry| entry.timing.in_doubt_at).max();
             drop(state);
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.housekeeping.blocked_reads.push(read),
-                Some(_) if read.quorums == Quorums::Strict => {
+                Some(_) => {
                     self.done(shell, now, read.ticket, Err(Reason::InDoubt));
                 }
-                _ => {
+                None => {
                     if let Some(record) = shell.read(read.ticket, read.key.key()) {
                         self.done(shell, now, read.ticket, Ok(Content::Found(record)));
                     }

@@ -171,12 +171,15 @@ impl Coordinator {
 
     /// Resumes blocked reads, and begins the recoveries that are due.
     pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
+        if self.env.housekeeping.check_at.take_if(|at| *at <= now.mono).is_some() {
+            self.check_transactions(shell, now);
+        }
         if self.env.housekeeping.retry_reads_at <= now.mono {
             self.resume_reads(shell, now);
         }
-        if self.env.housekeeping.check_at.take_if(|at| *at <= now.mono).is_none() {
-            return;
-        }
+    }
+
+    fn check_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
         let (mut due, mut stray) = (Vec::new(), Vec::new());
         let mut state = self.env.config.transactions.lock();
         for (&id, entry) in &mut state.entries {

@@ -79,6 +79,13 @@ pub(super) struct Timing {
     pub(super) is_partitioned: bool,
 }
 
+impl Timing {
+    /// Whether operations with such `quorums` must respect the intent.
+    pub(super) fn applies_to(&self, quorums: Quorums) -> bool {
+        quorums == Quorums::Strict || !self.is_partitioned
+    }
+}
+
 impl Entry {
     pub(super) fn new(members: Members, intent: Option<HeldIntent>, timing: Timing) -> Entry {
         let record = TransactionRecord::default();
@@ -160,7 +167,7 @@ impl TransactionTable {
             return None;
         }
         let state = self.lock();
-        let counts = |entry: &&Entry| quorums == Quorums::Strict || !entry.timing.is_partitioned;
+        let counts = |entry: &&Entry| entry.timing.applies_to(quorums);
         let in_doubt_at =
             state.blocking(key_hash, is_write).filter(counts).map(|entry| entry.timing.in_doubt_at);
         in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy })

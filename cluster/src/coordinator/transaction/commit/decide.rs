@@ -28,9 +28,10 @@ impl CommitOp {
         }
         self.members = self.choose_members(cx);
         let (started_at, quorums, members) = (self.rank.hlc, self.levels.quorums, self.members.clone());
-        let header = Intent { id: self.id, started_at, quorums, members, parts: Vec::new() };
-        let (here, request) = (cx.env.config.node, cx.op.request(PREPARING));
         let bytes: usize = self.writes().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
+        let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let header = Intent { id: self.id, started_at, total_bytes, quorums, members, parts: Vec::new() };
+        let (here, request) = (cx.env.config.node, cx.op.request(PREPARING));
         self.register(cx, &header, bytes);
         // Participants of all keys share one encoding.
         let mut whole = None;
@@ -213,8 +214,10 @@ impl CommitOp {
         let Some(members) = &self.members else { return self.committed(cx) };
         let here = cx.env.config.node;
         self.phase = Phase::Persisting;
-        if !members.acceptors.contains(&here) && self.participants.get(&here) != Some(&Participant::Prepared)
-        {
+        // An acceptor that is no participant has a full or failed store.
+        let is_voting =
+            |own: &Participant| *own == Participant::Prepared || members.acceptors.contains(&here);
+        if !self.participants.get(&here).is_some_and(is_voting) {
             return self.propose(cx, None);
         }
         let step = PaxosRequest::Commit { is_decisive: members.acceptors == [here] };
@@ -245,11 +248,7 @@ impl CommitOp {
                 self.propose(cx, Some(*reply))
             }
             // After a failed write the vote may be on the disk or not.
-            (Content::Refused(Reason::Storage), _) => self.time_out(),
-            (Content::Refused(Reason::DiskFull { .. }), _) => {
-                self.phase = Phase::Preparing;
-                Action::fail(Failure::DiskFull { needed: 1, taking: 0 })
-            }
+            (Content::Refused(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
             // A recovery has come first, and this node has not voted.
             _ => self.retry_fresh(cx),
         }
@@ -258,8 +257,11 @@ impl CommitOp {
     /// Asks the acceptors that have prepared to vote. One that prepares later is not asked: by then the transaction may have been
     /// aborted and forgotten.
     fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
-        if self.learned.get().is_some() {
-            return self.retry_fresh(cx);
+        // Another worker may serve a recovery at any moment.
+        match self.learned.get() {
+            Some(Decision::Commit) => return self.committed(cx),
+            Some(Decision::Abort) => return self.retry_fresh(cx),
+            None => {}
         }
         let acceptors =
             &self.members.as_ref().expect("only a transaction with members is proposed").acceptors;
