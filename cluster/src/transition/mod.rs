@@ -39,6 +39,8 @@ pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 const SETTLE: Duration = Duration::from_secs(5);
 /// How much later each further owner proposes.
 const PROPOSE_AFTER: Duration = Duration::from_secs(2);
+/// How many owners keep proposing while no majority seems to be up. If all did, the messages would grow with the square of their number.
+const MINORITY_PROPOSERS_MAX: usize = 3;
 /// A fence is put up all the same if a peer still asks by an earlier plan after so long: it is frozen, or cut off.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 /// Whoever is to become an owner and is down for so long is left out.
@@ -248,12 +250,16 @@ impl Transition {
             _ => now,
         };
         self.ready = Some((plan.clone(), since));
-        let before_us = around.topology.plan.layout.owners.keys().take_while(|&&owner| owner != around.node);
-        let rank =
-            before_us.filter(|owner| around.others.get(owner).is_some_and(|other| other.is_up)).count();
+        let owners = &around.topology.plan.layout.owners;
+        let is_up = |owner: &&NodeId| {
+            **owner == around.node || around.others.get(owner).is_some_and(|other| other.is_up)
+        };
+        let rank = owners.keys().filter(is_up).take_while(|&&owner| owner != around.node).count();
+        if rank >= MINORITY_PROPOSERS_MAX && 2 * owners.keys().filter(is_up).count() <= owners.len() {
+            return None;
+        }
         let turn = since + PROPOSE_AFTER * u32::try_from(rank).unwrap_or(u32::MAX);
-        let is_owner = around.topology.plan.layout.owners.contains_key(&around.node);
-        (is_owner && now >= turn).then_some(Effect::Propose(plan))
+        (owners.contains_key(&around.node) && now >= turn).then_some(Effect::Propose(plan))
     }
 
     /// What the ring is to be, without those that have been down for long.
