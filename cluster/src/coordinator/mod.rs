@@ -213,7 +213,7 @@ impl Coordinator {
         let content = result.unwrap_or_else(Content::Refused);
         match ticket {
             Ticket::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
-                self.env.delete_again(now.mono, key)
+                self.env.delete_again(now.mono, key);
             }
             Ticket::LogDeletion(_) | Ticket::Nobody => {}
             Ticket::Transaction(id) => self.transaction_written(shell, now, id, failure),
