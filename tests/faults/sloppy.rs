@@ -17,6 +17,8 @@ const SOME: u64 = 60;
 const MANY: u64 = 300;
 /// How long it is broken at least.
 const BROKEN_FOR: Duration = Duration::from_secs(8);
+/// For this long after its start, a node executes no read-modify-write on fallbacks: see `docs/consistency.md`.
+const STARTING_FOR: Duration = Duration::from_secs(3);
 
 #[test]
 fn a_rolling_restart_fails_no_operation_of_a_client_that_goes_elsewhere() {
@@ -38,6 +40,7 @@ fn both_sides_of_a_partition_serve_and_their_hints_drain_after_it() {
     const SIDES: [(&str, &[usize]); 2] = [("side of two", &[0, 1]), ("side of three", &[2, 3, 4])];
     let Some(network) = Network::start(5) else { return };
     let mut cluster = network.cluster(FLAGS);
+    thread::sleep(STARTING_FOR);
     let groups = SIDES.iter().flat_map(|(side, nodes)| {
         let nodes: Vec<SocketAddr> = nodes.iter().map(|node| cluster.nodes[*node].address()).collect();
         Group::of_each(&[Level::SloppyQuorum], &nodes).into_iter().map(|group| group.on(side))
