@@ -14,7 +14,7 @@
 //! of the next generation mark the taken segments anew, under its number. So the marks to delete, together with the
 //! new sums, are those of the taken segments up to the ended generation.
 
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -30,8 +30,21 @@ pub(crate) type Mask = u16;
 
 const SEGMENT_BITS_OF_SLOT: u32 = 4;
 
-/// The marked segments of every slot.
-type Bitmap = Box<[AtomicU16]>;
+/// The marked segments of every slot. A word holds the masks of [`SLOTS_PER_WORD`] slots, the lowest slot in the lowest bits.
+type Bitmap = Box<[AtomicU64]>;
+
+const SLOTS_PER_WORD: Slot = 4;
+
+/// The index of the word of `slot` in a [`Bitmap`], and the position of its mask within that word.
+fn word_of(slot: Slot) -> (usize, u32) {
+    (usize::from(slot / SLOTS_PER_WORD), u32::from(slot % SLOTS_PER_WORD) * Mask::BITS)
+}
+
+fn mask_of(bitmap: &Bitmap, slot: Slot) -> Mask {
+    let (index, shift) = word_of(slot);
+    let word = bitmap.get(index).map_or(0, |word| word.load(Ordering::Acquire));
+    Mask::try_from(word >> shift & u64::from(Mask::MAX)).expect("the other masks were cleared")
+}
 
 /// The segments that are marked, and the commits under way that may mark more.
 pub(crate) struct Marks {
@@ -83,7 +96,8 @@ pub(crate) fn place_of(segment: u32) -> (Slot, Mask) {
 impl Marks {
     /// Nothing is marked, and the next mark is of `generation`.
     pub(crate) fn new(generation: u64) -> Marks {
-        let bitmap = || std::iter::repeat_with(AtomicU16::default).take(usize::from(SLOTS)).collect();
+        let bitmap =
+            || std::iter::repeat_with(AtomicU64::default).take(usize::from(SLOTS / SLOTS_PER_WORD)).collect();
         Marks {
             generation: AtomicU64::new(generation),
             under_way: Default::default(),
@@ -118,12 +132,7 @@ impl Marks {
     /// The first step: new commits are of the next generation, to which nothing of `wanted` is marked.
     pub(crate) fn end_generation(&self, wanted: &[(Slot, Mask)]) -> u64 {
         let ended = self.generation.load(Ordering::SeqCst);
-        let new = by_parity(&self.marked, ended + 1);
-        self.for_each_rest(ended, wanted, |slot, rest| {
-            if let Some(bits) = new.get(slot) {
-                bits.store(rest, Ordering::Release);
-            }
-        });
+        self.for_each_rest(ended, wanted, |new, rest| new.store(rest, Ordering::Release));
         self.generation.store(ended + 1, Ordering::SeqCst);
         ended
     }
@@ -148,20 +157,23 @@ impl Marks {
 
     /// The last step: what these commits have marked beside `wanted` is marked to the next generation, too.
     pub(crate) fn carry_over(&self, ended: u64, wanted: &[(Slot, Mask)]) {
-        let new = by_parity(&self.marked, ended + 1);
-        self.for_each_rest(ended, wanted, |slot, rest| {
-            if let Some(bits) = new.get(slot).filter(|_| rest != 0) {
-                bits.fetch_or(rest, Ordering::AcqRel);
+        self.for_each_rest(ended, wanted, |new, rest| {
+            if rest != 0 {
+                new.fetch_or(rest, Ordering::AcqRel);
             }
         });
     }
 
-    /// Shows what is marked to `generation` of each slot beside `wanted`.
-    fn for_each_rest(&self, generation: u64, wanted: &[(Slot, Mask)], mut visit: impl FnMut(usize, Mask)) {
-        let mut wanted = wanted.iter().copied().peekable();
-        for (slot, bits) in by_parity(&self.marked, generation).iter().enumerate() {
-            let taken = wanted.next_if(|&(next, _)| usize::from(next) == slot).map_or(0, |(_, mask)| mask);
-            visit(slot, bits.load(Ordering::Acquire) & !taken);
+    /// Calls `visit` with each word of the next generation's bitmap, and the marks of `ended` in that word without `wanted`.
+    fn for_each_rest(&self, ended: u64, wanted: &[(Slot, Mask)], mut visit: impl FnMut(&AtomicU64, u64)) {
+        let (old, new) = (by_parity(&self.marked, ended), by_parity(&self.marked, ended + 1));
+        let mut wanted = wanted.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
+        for (index, (old, new)) in old.iter().zip(new).enumerate() {
+            let mut rest = old.load(Ordering::Acquire);
+            while let Some(((_, shift), mask)) = wanted.next_if(|((next, _), _)| *next == index) {
+                rest &= !(mask << shift);
+            }
+            visit(new, rest);
         }
     }
 
@@ -175,8 +187,7 @@ impl Marks {
 
     /// What is marked of `slot`.
     pub(crate) fn of(&self, slot: Slot) -> Mask {
-        let marked = by_parity(&self.marked, self.generation.load(Ordering::SeqCst));
-        marked.get(usize::from(slot)).map_or(0, |bits| bits.load(Ordering::Acquire))
+        mask_of(by_parity(&self.marked, self.generation.load(Ordering::SeqCst)), slot)
     }
 
     /// How many segments are marked.
@@ -195,18 +206,19 @@ impl Entered<'_> {
     /// Whether a durable mark of `segment` is known.
     pub(crate) fn has(&self, segment: u32) -> bool {
         let (slot, bit) = place_of(segment);
-        self.bits(slot).is_some_and(|bits| bits.load(Ordering::Acquire) & bit != 0)
+        mask_of(self.bitmap(), slot) & bit != 0
     }
 
     /// Marks of `mask` in `slot` are durable.
     pub(crate) fn set(&self, slot: Slot, mask: Mask) {
-        if let Some(bits) = self.bits(slot) {
-            bits.fetch_or(mask, Ordering::AcqRel);
+        let (index, shift) = word_of(slot);
+        if let Some(word) = self.bitmap().get(index) {
+            word.fetch_or(u64::from(mask) << shift, Ordering::AcqRel);
         }
     }
 
-    fn bits(&self, slot: Slot) -> Option<&AtomicU16> {
-        by_parity(&self.marks.marked, self.generation).get(usize::from(slot))
+    fn bitmap(&self) -> &Bitmap {
+        by_parity(&self.marks.marked, self.generation)
     }
 }
 
