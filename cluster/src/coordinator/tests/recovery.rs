@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use gyre_storage::{Hlc, KeyRef, Record, Store};
+use gyre_storage::{Hlc, KeyRef, Record, Store, Version};
 
 use super::transactions::{COMMITTED, id, members, part};
 use super::{Bench, ONE, QUORUM, timeout};
+use crate::actor::Actor;
 use crate::control::{Done, Job};
 use crate::coordinator::TransactionTable;
 use crate::level::{Level, Quorums};
@@ -14,8 +15,8 @@ use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::purge::kept::Keeper;
-use crate::transaction::Intent;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
+use crate::transaction::{Intent, TransactionId};
 
 const FIRST: Ballot = Ballot { round: 1, node: 1 };
 const COORDINATORS_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
@@ -92,6 +93,46 @@ fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
         }
         bench.assert_clean();
     }
+}
+
+/// A node serves clients before it joins the ring. Unreachable, it looks like one that has left.
+#[test]
+fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose() {
+    let (mut bench, mut members) = (Bench::new(), members());
+    members.nodes.push(NodeId(9));
+    let (id, started_at) = (TransactionId(Version { hlc: Hlc(5), node: 9 }), Hlc(5));
+    let (members, parts) = (Some(members), vec![part(&bench.key, &Record::ABSENT, true)]);
+    let bytes = Intent { id, started_at, total_bytes: 0, quorums: Quorums::Strict, members, parts }.encode();
+    bench.receive_from(9, Message::Prepare { request: RequestId(5), bytes: &bytes });
+    bench.commit(true);
+    bench.wait(20);
+    let (step, aborted) = (PaxosRequest::Decide(Decision::Abort), PaxosReply::Decided(Decision::Abort));
+    bench.votes(2, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted: None });
+    bench.commit(true);
+    bench.commit(true);
+    bench.votes(
+        2,
+        PaxosRequest::Accept(Vote { ballot: FIRST, decision: Decision::Abort }),
+        PaxosReply::Accepted(FIRST),
+    );
+    bench.commit(true);
+    bench.votes(3, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted: None });
+    [2, 3].into_iter().for_each(|node| bench.votes(node, step, aborted));
+    bench.wait(10_000);
+    bench.commit(true);
+    assert!(!bench.shell.log.is_empty(), "node 9 does not know the decision");
+    bench.wait(30_000);
+    [2, 3].into_iter().for_each(|node| bench.votes(node, step, aborted));
+    bench.assert_clean();
+}
+
+#[test]
+fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose() {
+    let mut bench = Bench::new();
+    let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
+    bench.now.mono = bench.now.mono + std::time::Duration::from_secs(60);
+    bench.prepares(2);
+    assert!(matches!(bench.outcome(tag), Outcome::Stale { .. }));
 }
 
 #[test]
@@ -294,10 +335,11 @@ fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_the_res
 #[test]
 fn no_tombstone_is_purged_that_is_newer_than_the_rows_of_an_intent() {
     let (bench, store) = (prepared(), Store::in_memory());
-    let keeper = Keeper { node: NodeId(1), actor: 11 };
+    let keeper = Keeper { node: NodeId(1), actor: Actor::new(11) };
     let floor = || {
         let (ring, clock) = (bench.core.env.ring.clone(), Hlc(u64::MAX));
-        match (Job::LookForKept { ring, keeper, clock, forget_before: Hlc::ZERO }).run(&store) {
+        match (Job::LookForKept { ring, keeper: keeper.clone(), clock, forget_before: Hlc::ZERO }).run(&store)
+        {
             Done::Kept(floor) => floor.unwrap(),
             other => panic!("{other:?}"),
         }

@@ -32,7 +32,7 @@ const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// An unreachable acceptor that is leaving the ring is waited for this long.
+/// How long an unreachable node is waited for if it is an acceptor that is leaving the ring, or a coordinator outside the ring.
 const LEAVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PROMISING: u8 = 1;
@@ -73,6 +73,15 @@ impl Environment {
     /// Whether `node` has left the cluster since a transaction with `members` began.
     fn has_left(&self, node: NodeId, members: &Members) -> bool {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
+    }
+
+    /// Whether the records of transaction `id` may be deleted although `node` has not acknowledged the decision.
+    ///
+    /// A coordinator outside the ring may be alive: nodes serve clients before they join. If it missed an abort, a delayed prepare
+    /// would let it commit after all. So the records stay until it is too late for it to propose.
+    fn may_skip(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
+        let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + LEAVER_TIMEOUT;
+        self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
     }
 
     /// Whether acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the change that removes it has
@@ -120,6 +129,8 @@ impl Environment {
             .zip(&gone)
             .filter(|&(&node, &is_gone)| is_gone || self.is_reachable(node));
         let has_quorum = 2 * voters.count() > members.acceptors.len();
+        let skipped: Vec<NodeId> =
+            members.nodes.iter().copied().filter(|&node| self.may_skip(node, (id, entry), now)).collect();
         if let Some(intent) = entry.intent.as_mut().filter(|_| now >= entry.timing.in_doubt_at) {
             intent.locks.give_back(shell);
             let has_fallbacks = self.ring.members().len() > self.ring.replicas_per_slot();
@@ -127,7 +138,7 @@ impl Environment {
                 !has_quorum && !is_decided && has_fallbacks && self.is_view_settled(now);
         }
         let may_succeed = if is_decided {
-            let is_accounted_for = |&node: &NodeId| self.is_reachable(node) || self.has_left(node, members);
+            let is_accounted_for = |&node: &NodeId| self.is_reachable(node) || skipped.contains(&node);
             entry.intent.is_some() || members.nodes.iter().all(is_accounted_for)
         } else {
             has_quorum
@@ -153,6 +164,7 @@ impl Environment {
             proposer,
             round: PROMISING,
             awaited: Vec::new(),
+            skipped,
             has_failed: false,
         })
     }
@@ -180,18 +192,18 @@ impl Coordinator {
     }
 
     fn check_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
-        let (mut due, mut stray) = (Vec::new(), Vec::new());
+        let (mut due, mut orphaned) = (Vec::new(), Vec::new());
         let mut state = self.env.config.transactions.lock();
         for (&id, entry) in &mut state.entries {
             if entry.members.acceptors.is_empty() {
-                stray.push(id);
+                orphaned.push(id);
             } else if self.has_ring() {
                 due.extend(self.env.check(shell, now.mono, id, entry));
             }
         }
         let is_empty = state.entries.is_empty();
         drop(state);
-        stray.into_iter().for_each(|id| self.env.forget(shell, now.mono, id));
+        orphaned.into_iter().for_each(|id| self.env.forget(shell, now.mono, id));
         self.env.delete_obsolete(shell);
         if !is_empty {
             self.env.schedule_check(now.mono);
@@ -214,6 +226,8 @@ pub(crate) struct RecoveryOp {
     round: u8,
     /// The nodes that have not replied in this round.
     awaited: Vec<NodeId>,
+    /// The nodes that have left the cluster, and need not acknowledge the decision.
+    skipped: Vec<NodeId>,
     /// A node has not acknowledged the decision.
     has_failed: bool,
 }
@@ -250,7 +264,7 @@ impl RecoveryOp {
         let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
         if self.round == ANNOUNCING {
             self.has_failed |=
-                !matches!(reply, Some(PaxosReply::Decided(_))) && !cx.env.has_left(from, &self.members);
+                !matches!(reply, Some(PaxosReply::Decided(_))) && !self.skipped.contains(&from);
         } else if let Some(index) = self.members.acceptors.iter().position(|&node| node == from) {
             self.proposer.on_reply(index, reply);
         }

@@ -212,6 +212,10 @@ impl CommitOp {
             return Action::Finish(Outcome::Committed);
         }
         let Some(members) = &self.members else { return self.committed(cx) };
+        if cx.now.mono > self.allowed_until + cx.env.config.timeout {
+            // This process was paused. Recovery may have aborted the transaction and deleted its records without it.
+            return self.retry_fresh(cx);
+        }
         let here = cx.env.config.node;
         self.phase = Phase::Persisting;
         // An acceptor that is no participant has a full or failed store.
