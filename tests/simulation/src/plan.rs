@@ -318,6 +318,8 @@ impl Plan {
         let replication = random.pick(&[3, 3, 3, 5]);
         let terms = |quorums, is_timely| {
             let is_isolated = is_timely || quorums == Quorums::Strict || nodes <= replication;
+            // With one of two nodes down there is no majority, and a transaction in flight waits for its timeout.
+            let is_timely = is_timely && nodes != 2;
             Some(Terms { quorums, is_isolated, is_timely })
         };
         let plan = Plan {

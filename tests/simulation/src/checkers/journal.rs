@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
-use gyre_storage::{Body, Cell, Hlc, KeyRef, Patch, PatchedElement, Place, Record, Row, UnixMillis, Version};
+use gyre_storage::{
+    Body, Cell, Hlc, KeyRef, Kind, Patch, PatchedElement, Place, Record, Row, UnixMillis, Version,
+};
 
 use crate::history::Key;
 use crate::node::node_id;
@@ -132,9 +134,7 @@ impl Journal {
                 rows.rows.insert((cell, version), fact(&Row { cell, version, body, ..*row }));
             }
         }
-        if let Body::Value(value) | Body::Formed(_, value) = row.body
-            && let Some(word) = last_word(value)
-        {
+        if let Some(word) = word_written(row) {
             let known = rows.by_word.get(&word).copied();
             rows.by_word.insert(word, known.map_or(row.version, |known| known.min(row.version)));
             // GETEX makes a register of what was a sibling.
@@ -327,6 +327,21 @@ fn hash_of(value: &[u8]) -> u64 {
 /// The word that operation `tag` writes into a value.
 pub(crate) fn word(tag: u64) -> String {
     format!("#{tag};")
+}
+
+/// The operation that wrote `row`, if the row has its word.
+fn word_written(row: &Row<'_>) -> Option<u64> {
+    match (row.cell, row.body) {
+        // The headers of a patch may contain any byte, and may divide a word between two chunks of a long string.
+        (Cell::Patch, Body::Value(patch)) => {
+            let elements =
+                Patch::read(patch, row.version)?.into_iter().filter(|new| new.place.kind != Kind::Head);
+            let contents: Vec<&[u8]> = elements.filter_map(|new| new.content?.get(1..)).collect();
+            last_word(&contents.concat())
+        }
+        (_, Body::Value(value) | Body::Formed(_, value)) => last_word(value),
+        _ => None,
+    }
 }
 
 /// The operation whose word stands last in `value`.
