@@ -24,7 +24,7 @@ use crate::row::{Cell, Row};
 use crate::version::{Hlc, UnixMillis, Version};
 
 pub use chunks::{CHUNK_BYTES, Text};
-pub use clearing::{Clearing, NOBODY, RANK_SHIFT};
+pub use clearing::{Clearing, NOBODY, Observed, RANK_SHIFT, Writer};
 use element::Scored;
 pub use element::{Element, score_key};
 use floors::Floor;
@@ -230,7 +230,7 @@ impl Elements {
         new: Option<Element>,
         is_over: impl Fn(Version) -> bool,
     ) -> bool {
-        if self.is_taken(place, version) {
+        if self.is_taken(place, version, new.as_ref().map(|new| &new.content[..])) {
             return false;
         }
         let living = self.living.get(&place).map(|element| element.version);
@@ -560,7 +560,7 @@ impl Elements {
         deadline.chain(floors)
     }
 
-    /// The version of the newest row that says something of `place`, if one is known.
+    /// The version of the element or tombstone at `place`, if there is one.
     pub fn version_of(&self, place: Place) -> Option<Version> {
         if place == Place::DEADLINE {
             return self.deadline.as_ref().map(|(version, _)| *version);
@@ -569,8 +569,7 @@ impl Elements {
             let mut floors = self.floors.iter_from(0);
             return floors.find(|floor| floor.place == place).map(|floor| floor.version);
         }
-        let known = self.get(place).map(|element| element.version).or_else(|| self.buried(place));
-        known.max(self.taken_at(place))
+        self.get(place).map(|element| element.version).or_else(|| self.buried(place))
     }
 
     /// Whether there is a tombstone of `horizon` or before.

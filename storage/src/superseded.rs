@@ -69,7 +69,10 @@ impl Superseded {
                 self.floors.put(place, version, value.as_ref().ok().and_then(|value| value.body.bytes()));
                 false
             }
-            Cell::Element { place } => self.floors_of == key && self.floors.is_taken(place, version),
+            Cell::Element { place } if self.floors_of == key => {
+                let value = decode_row_value(value);
+                self.floors.is_taken(place, version, value.as_ref().ok().and_then(|value| value.body.bytes()))
+            }
             _ => false,
         }
     }
@@ -167,7 +170,7 @@ mod tests {
         let entry = |ms: u128, rank: u128| Place { kind: Kind::Entry, at: ms << 64 | rank << RANK_SHIFT };
         let element = |place, hlc| key(0, b"k", Cell::Element { place }, hlc);
         let (floor, kept) = (Place { kind: Kind::Head, at: 3 << 64 }, vec![entry(4, 0)]);
-        let clearing = Clearing { floor, reach: entry(5, 0).at, left: 0, kept };
+        let clearing = Clearing { floor, reach: entry(5, 0).at, left: 0, kept, observed: [].into() };
         let (content, mut value) = (clearing.content(), Vec::new());
         put_row_value(
             &mut value,

@@ -3,9 +3,17 @@
 //! Each leader puts what it adds to a stream at places of its own [rank](Place::rank). So it knows all that is there, and may say from time to
 //! time: up to this place all is gone but for these few. That is a [floor](super::floors). It is said when so many have left that those that stay
 //! do not matter. So a stream that runs for years stays as large as what is in it, even if something near its beginning is never removed.
+//!
+//! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on the other side of a
+//! network partition. The watermark of entries therefore carries a version vector ([`Observed`]), and removes only the entries and
+//! tombstones of other primaries that its author had seen.
 
+use std::collections::BTreeMap;
+
+use super::element::parts;
 use super::floors::Floor;
 use super::{Elements, Kind, Place};
+use crate::version::{Hlc, Version};
 
 /// No leader has this rank: what is there is everybody's, and leaves tombstones. Those beyond have it as well.
 pub const NOBODY: u8 = 15;
@@ -32,6 +40,37 @@ pub struct Clearing {
     pub left: u64,
     /// What stays below the floor, by place.
     pub kept: Vec<Place>,
+    /// The writes of other primaries that it covers.
+    pub observed: Observed,
+}
+
+/// A version vector: the newest write of each primary rank and of each node that the author of a watermark had seen.
+///
+/// An entry records the rank that added it. A tombstone has only its version, and so the node that wrote it.
+pub type Observed = BTreeMap<Writer, Hlc>;
+
+/// The key of an entry of [`Observed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Writer {
+    Rank(u8),
+    Node(u64),
+}
+
+impl Writer {
+    fn encode(self) -> [u8; WRITER_BYTES] {
+        let (tag, id) = match self {
+            Writer::Rank(rank) => (0, u64::from(rank)),
+            Writer::Node(node) => (1, node),
+        };
+        let mut bytes = [tag; WRITER_BYTES];
+        bytes[1..].copy_from_slice(&id.to_be_bytes());
+        bytes
+    }
+
+    fn decode([tag, id @ ..]: [u8; WRITER_BYTES]) -> Writer {
+        let [.., rank] = id;
+        if tag == 0 { Writer::Rank(rank) } else { Writer::Node(u64::from_be_bytes(id)) }
+    }
 }
 
 impl Clearing {
@@ -40,21 +79,36 @@ impl Clearing {
         place.of_clearing() == Some(self.floor) && place.at <= self.reach
     }
 
-    /// What the row of the floor has: the reach u128 BE, what is left u64 BE, and each place that is kept u128 BE.
+    /// The content of the watermark's row, all big-endian: `reach` u128, `left` u64, the length of `observed` u16, its entries
+    /// (tag u8, rank or node u64, clock u64), and each of `kept` u128.
     pub(crate) fn content(&self) -> Vec<u8> {
+        let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
         let mut content = self.reach.to_be_bytes().to_vec();
         content.extend_from_slice(&self.left.to_be_bytes());
+        content.extend_from_slice(&count.to_be_bytes());
+        for (writer, clock) in self.observed.iter().take(count.into()) {
+            content.extend_from_slice(&writer.encode());
+            content.extend_from_slice(&clock.0.to_be_bytes());
+        }
         self.kept.iter().for_each(|place| content.extend_from_slice(&{ place.at }.to_be_bytes()));
         content
     }
 
     pub(super) fn is_content(content: &[u8]) -> bool {
-        content.len().checked_sub(HEAD_BYTES).is_some_and(|kept| kept % PLACE_BYTES == 0)
+        lists_of(content).is_some_and(|(_, kept)| kept.len() % PLACE_BYTES == 0)
     }
 }
 
 const HEAD_BYTES: usize = 24;
 const PLACE_BYTES: usize = 16;
+const WRITER_BYTES: usize = 9;
+const OBSERVED_BYTES: usize = WRITER_BYTES + size_of::<u64>();
+
+/// The encoded `observed` and `kept` of a watermark's content.
+fn lists_of(content: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (count, lists) = content.get(HEAD_BYTES..)?.split_first_chunk()?;
+    lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_BYTES)
+}
 
 impl Floor {
     /// The last place below it.
@@ -68,10 +122,28 @@ impl Floor {
         left.map_or(0, |left| u64::from_be_bytes(*left))
     }
 
+    fn observed(&self) -> impl Iterator<Item = (Writer, Hlc)> {
+        let (observed, _) = lists_of(&self.content).unwrap_or_default();
+        observed.as_chunks::<OBSERVED_BYTES>().0.iter().filter_map(|entry| {
+            Some((Writer::decode(*entry.first_chunk()?), Hlc(u64::from_be_bytes(*entry.last_chunk()?))))
+        })
+    }
+
     /// Whether it says that what was at `place` is gone.
     pub(super) fn has_cleared(&self, place: Place) -> bool {
-        let kept = self.content.get(HEAD_BYTES..).unwrap_or_default().as_chunks::<PLACE_BYTES>().0;
+        let (_, kept) = lists_of(&self.content).unwrap_or_default();
+        let kept = kept.as_chunks::<PLACE_BYTES>().0;
         place.at <= self.end() && kept.binary_search(&place.at.to_be_bytes()).is_err()
+    }
+
+    /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a tombstone.
+    pub(super) fn has_observed(&self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
+        let rank = content.and_then(parts).map(|(name, _)| name.first().copied().unwrap_or(0));
+        let is_author =
+            |writer| writer == Writer::Node(version.node) || Some(writer) == rank.map(Writer::Rank);
+        version.node == self.version.node
+            || rank.is_some() && rank == place.rank()
+            || self.observed().any(|(writer, newest)| is_author(writer) && version.hlc <= newest)
     }
 }
 
@@ -135,7 +207,26 @@ impl Elements {
         let kept: Vec<Place> = living().take_while(|place| place.at <= reach).collect();
         let gone = dead.partition_point(|place| place.at <= reach);
         let below = self.rank_of(Place { kind, at: reach });
-        Some(Clearing { floor, reach, left: (end - first - gone + below) as u64, kept })
+        let observed = if kind == Kind::Entry { self.observed(known) } else { Observed::new() };
+        Some(Clearing { floor, reach, left: (end - first - gone + below) as u64, kept, observed })
+    }
+
+    /// The version vector of this stream, which includes that of its `previous` watermark.
+    fn observed(&self, previous: Option<&Floor>) -> Observed {
+        // A stream's first elements are one for each rank, which every XADD of that rank rewrites.
+        let heads = self.iter(Kind::Stream, 0).map_while(|head| {
+            Some((u8::try_from(head.place.at).ok().filter(|rank| *rank <= NOBODY)?, head.version))
+        });
+        let by_node = |version: Version| (Writer::Node(version.node), version.hlc);
+        let writes = heads
+            .flat_map(|(rank, version)| [(Writer::Rank(rank), version.hlc), by_node(version)])
+            .chain(self.dead.iter_from(0).map(|(_, version)| by_node(*version)))
+            .chain(previous.into_iter().flat_map(|floor| floor.observed().chain([by_node(floor.version)])));
+        let mut observed = Observed::new();
+        for (writer, clock) in writes {
+            observed.entry(writer).and_modify(|newest| *newest = clock.max(*newest)).or_insert(clock);
+        }
+        observed
     }
 
     /// Drops what `floor` says is gone from a stream.
@@ -143,12 +234,14 @@ impl Elements {
         let kind = if floor.place.at >> 64 == OF_ENTRIES { Kind::Entry } else { Kind::Stream };
         let (first, last) = (Place { kind, at: 0 }, Place { kind, at: floor.end() });
         let living = self.living.iter_from(self.living.rank(&first));
-        let living = living.map(|element| (element.place, element.version));
-        let dead = self.dead.iter_from(self.dead.rank(&first)).copied();
-        let gone = |(place, version): &_| self.is_taken(*place, *version);
-        let living: Vec<_> = living.take_while(|(place, _)| *place <= last).filter(gone).collect();
-        let dead: Vec<_> = dead.take_while(|(place, _)| *place <= last).filter(gone).collect();
-        living.into_iter().for_each(|(place, _)| self.forget(place));
+        let living = living.take_while(|element| element.place <= last);
+        let living =
+            living.filter(|element| self.is_taken(element.place, element.version, Some(&element.content)));
+        let living: Vec<Place> = living.map(|element| element.place).collect();
+        let dead =
+            self.dead.iter_from(self.dead.rank(&first)).copied().take_while(|(place, _)| *place <= last);
+        let dead: Vec<_> = dead.filter(|(place, version)| self.is_taken(*place, *version, None)).collect();
+        living.into_iter().for_each(|place| self.forget(place));
         dead.into_iter().for_each(|(place, _)| self.exhume(place));
     }
 }
@@ -161,7 +254,6 @@ mod tests {
 
     use super::*;
     use crate::elements::Patch;
-    use crate::version::{Hlc, Version};
 
     fn version(clock: u64) -> Version {
         Version { hlc: Hlc(clock), node: 1 }

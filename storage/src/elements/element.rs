@@ -73,7 +73,7 @@ impl Item for (Place, Version) {
 }
 
 /// The name and the value of an element.
-fn parts(content: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn parts(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name_bytes, rest) = varint::take(content)?;
     rest.split_at_checked(usize::try_from(name_bytes).ok()?)
 }

@@ -66,14 +66,18 @@ impl Elements {
         self.floors.get(&Place::of_floor(pushed).or_else(|| pushed.of_clearing())?)
     }
 
-    /// The version of the floor that `place` is below, if it is.
-    pub(super) fn taken_at(&self, place: Place) -> Option<Version> {
-        self.floor_of(place).filter(|floor| floor.reaches(place)).map(|floor| floor.version)
+    /// Whether a trim watermark supersedes the row of `version` at `place`. `content` is `None` for a tombstone.
+    pub(crate) fn is_taken(&self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
+        self.floor_of(place).is_some_and(|floor| {
+            floor.version >= version
+                && floor.reaches(place)
+                && (place.kind != Kind::Entry || floor.has_observed(place, version, content))
+        })
     }
 
-    /// Whether a row of `version` at `place` is void, since its element was taken from the list.
-    pub(crate) fn is_taken(&self, place: Place, version: Version) -> bool {
-        self.taken_at(place).is_some_and(|taken| taken >= version)
+    /// Whether a trim watermark reaches `place`.
+    pub fn is_below_watermark(&self, place: Place) -> bool {
+        self.floor_of(place).is_some_and(|floor| floor.reaches(place))
     }
 
     pub(super) fn put_floor(&mut self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
@@ -106,12 +110,13 @@ impl Elements {
         let (first, last) = range(middle);
         let living =
             self.living.iter_from(self.living.rank(&first)).take_while(|element| element.place <= last);
-        let taken = living.filter(|element| self.is_taken(element.place, element.version));
+        let taken =
+            living.filter(|element| self.is_taken(element.place, element.version, Some(&element.content)));
         let taken: Vec<Place> = taken.map(|element| element.place).collect();
         taken.into_iter().for_each(|place| self.forget(place));
         let (first, last) = range(before.map_or(middle, Floor::reach));
         let dead = self.dead.iter_from(self.dead.rank(&first)).take_while(|(place, _)| *place <= last);
-        let taken = dead.filter(|(place, version)| self.is_taken(*place, *version));
+        let taken = dead.filter(|(place, version)| self.is_taken(*place, *version, None));
         let taken: Vec<Place> = taken.map(|(place, _)| *place).collect();
         taken.into_iter().for_each(|place| self.exhume(place));
     }

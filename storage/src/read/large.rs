@@ -76,7 +76,7 @@ impl<'a> Large<'a> {
             if place < from {
                 return Ok(Advance::Element(from));
             }
-            if key.version <= self.base || elements.is_taken(place, key.version) {
+            if key.version <= self.base || elements.is_taken(place, key.version, value.body.bytes()) {
                 found.elements += 1;
                 return Ok(Advance::NextCell);
             }
@@ -127,7 +127,7 @@ impl<'a> Large<'a> {
             let elements = found.cells.elements_mut();
             if key.version > self.base
                 && value.body != Body::Tombstone
-                && !elements.is_taken(place, key.version)
+                && !elements.is_taken(place, key.version, value.body.bytes())
             {
                 elements.see_others(place.kind.bit());
             }

@@ -86,16 +86,21 @@ impl Record {
                 self.covers_siblings(&SiblingCell { actor, version: row.version, base, set })
             }
             (Cell::Siblings { .. }, _) => true,
-            (Cell::Element { place }, _) => self.covers_element(place, row.version),
+            (Cell::Element { place }, body) => self.covers_element(place, row.version, body.bytes()),
             (Cell::Patch, body) => {
                 let patched = body.bytes().and_then(|patch| Patch::read(patch, row.version));
-                patched.unwrap_or_default().iter().all(|new| self.covers_element(new.place, new.version))
+                patched
+                    .unwrap_or_default()
+                    .iter()
+                    .all(|new| self.covers_element(new.place, new.version, new.content))
             }
         }
     }
 
-    fn covers_element(&self, place: Place, version: Version) -> bool {
-        let known = self.elements().and_then(|elements| elements.version_of(place));
-        version <= self.base() || known.is_some_and(|known| known >= version)
+    fn covers_element(&self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
+        let covers = |elements: &Elements| {
+            elements.version_of(place) >= Some(version) || elements.is_taken(place, version, content)
+        };
+        version <= self.base() || self.elements().is_some_and(covers)
     }
 }

@@ -7,7 +7,7 @@ use crate::family::Family;
 use crate::tree::Tree;
 
 /// The on-disk format this program reads and writes.
-pub const FORMAT: u32 = 4;
+pub const FORMAT: u32 = 5;
 
 const META_FORMAT: &str = "storage.format";
 

@@ -220,7 +220,7 @@ fn is_void(row: &Row<'_>, record: &Record) -> bool {
         (Cell::Siblings { actor }, _) => !record.keeps_siblings_of(actor),
         // Nobody has an older row that a tombstone would keep out.
         (Cell::Element { place }, body) => {
-            let is_taken = |elements: &Elements| elements.is_taken(place, row.version);
+            let is_taken = |elements: &Elements| elements.is_taken(place, row.version, body.bytes());
             row.version <= record.base() || body == Body::Tombstone || record.elements().is_some_and(is_taken)
         }
         _ => false,

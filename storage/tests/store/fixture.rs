@@ -114,7 +114,7 @@ fn a_directory_of_this_format_is_read() {
 
 #[test]
 fn this_program_writes_what_the_fixture_holds() {
-    assert_eq!(FORMAT, 4, "a new format needs a fixture of its own");
+    assert_eq!(FORMAT, 5, "a new format needs a fixture of its own");
     let dir = tempfile::tempdir().unwrap();
     let out = std::env::var("GYRE_FIXTURE_OUT").map_or_else(|_| dir.path().to_path_buf(), PathBuf::from);
     write_fixture(&out);
@@ -126,7 +126,7 @@ fn this_program_writes_what_the_fixture_holds() {
 #[test]
 fn a_directory_of_another_format_is_refused_with_the_way_to_migrate() {
     // Gyre 1.0 wrote format 3.
-    for found in ["3", "5"] {
+    for found in ["3", "6"] {
         let dir = tempfile::tempdir().unwrap();
         {
             let mut options = rocksdb::Options::default();
@@ -137,9 +137,9 @@ fn a_directory_of_another_format_is_refused_with_the_way_to_migrate() {
             db.put_cf(&db.cf_handle("meta").unwrap(), "storage.format", found).unwrap();
         }
         let error = Store::open(&options(dir.path())).unwrap_err();
-        assert_eq!(error, StorageError::UnknownFormat { found: found.into(), supported: 4 });
+        assert_eq!(error, StorageError::UnknownFormat { found: found.into(), supported: 5 });
         let text = error.to_string();
-        assert!(text.contains(&format!("format {found}, this program supports format 4")), "{text}");
+        assert!(text.contains(&format!("format {found}, this program supports format 5")), "{text}");
         assert!(text.contains("gyre export") && text.contains("gyre import"), "{text}");
     }
 }

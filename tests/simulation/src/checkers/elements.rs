@@ -242,5 +242,7 @@ impl ElementWatch {
 /// Whether `record` comes of a state that knew `member`.
 fn knows(record: &Record, member: u64, places: &Places) -> bool {
     let elements = record.elements().zip(places.get(&member));
-    elements.is_some_and(|(elements, place)| elements.version_of(*place).is_some())
+    elements.is_some_and(|(elements, place)| {
+        elements.version_of(*place).is_some() || elements.is_below_watermark(*place)
+    })
 }
