@@ -196,7 +196,7 @@ impl Transaction {
         }
         let node = cx.node();
         let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
-        let (actor, pusher) = (node.actor, cx.worker().look(|core| core.pusher(key)));
+        let (actor, pusher) = (node.actor.current(), cx.worker().look(|core| core.pusher(key)));
         let around = Around { now: self.now, actor, pusher, stamp: &stamp };
         let draft = &mut *self.draft.borrow_mut();
         let before = draft.written_bytes();

@@ -143,7 +143,7 @@ fn options(node: &Node, forming: Option<FormingOptions>) -> Options {
     let config = node.config.load();
     Options {
         node: node.id,
-        actor: node.actor,
+        actor: node.actor.clone(),
         random: rand::random(),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         seeds: config.seeds.clone(),

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
+use gyre_cluster::actor::Actor;
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::{Input, Status};
 use gyre_cluster::coordinator::Statistics;
@@ -42,9 +43,11 @@ pub struct Node {
     pub identity: Identity,
     /// Whose counter cells this process writes. Random, drawn at this start: whatever became of the disk, and of what
     /// it had not synced, no earlier process has written under it, and an actor must never repeat a cell's row.
-    pub actor: u64,
+    pub actor: Actor,
     /// See [`CoordinatorConfig::pusher`](gyre_cluster::coordinator::CoordinatorConfig).
     pub pusher: Arc<AtomicU64>,
+    /// See [`CoordinatorConfig::liveness_changes`](gyre_cluster::coordinator::CoordinatorConfig).
+    pub liveness_changes: Arc<AtomicU64>,
     /// The transactions that this node has not finished, those from before its start included.
     pub transactions: Arc<TransactionTable>,
     /// Random, drawn at this start: tells a node that dials itself from two nodes of one id.
@@ -148,8 +151,9 @@ impl Node {
             id,
             transactions: Arc::new(transactions),
             identity,
-            actor: rand::random(),
+            actor: Actor::new(rand::random()),
             pusher: Arc::new(AtomicU64::new(rand::random())),
+            liveness_changes: Arc::default(),
             instance: rand::random(),
             store: Arc::new(store),
             clock: Arc::new(clock),

@@ -142,7 +142,7 @@ impl Shell {
     pub fn new(worker: usize, node: Arc<Node>) -> Shell {
         Shell {
             worker,
-            batch: node.store.batch().of_actor(node.actor),
+            batch: node.store.batch().of_actor(node.actor.current()),
             applying: Vec::new(),
             finished: Vec::new(),
             locked: Vec::new(),

@@ -65,10 +65,12 @@ async fn run(
     let core_config = CoordinatorConfig {
         timeout,
         stall_timeout,
+        actor: node.actor.clone(),
         pusher,
+        liveness_changes: Arc::clone(&node.liveness_changes),
         transactions,
         worker: u16::try_from(index).expect("the number of workers is limited"),
-        ..CoordinatorConfig::new(node.id, node.actor)
+        ..CoordinatorConfig::new(node.id, node.actor.current())
     };
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().requests));

@@ -38,8 +38,8 @@ pub use batch::{Batch, SharedString};
 pub use census::KeyCount;
 pub use changes::{Change, Changes};
 pub use elements::{
-    CHUNK_BYTES, Clearing, Element, Elements, Kind, LIST_MIDDLE, NOBODY, OUTLINE_MAX, Outline, Patch,
-    PatchedElement, Place, RANK_SHIFT, Side, Text, Unlike, outer, score_key,
+    CHUNK_BYTES, Clearing, Element, Elements, Kind, LIST_MIDDLE, NOBODY, OUTLINE_MAX, Observed, Outline,
+    Patch, PatchedElement, Place, RANK_SHIFT, Side, Text, Unlike, Writer, outer, score_key,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
@@ -53,7 +53,7 @@ pub use record::{
     CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, View, parse_integer,
 };
 pub use room::DiskStats;
-pub use row::{Body, Cell, FORMED_BYTES_MAX, Form, Row};
+pub use row::{ACTOR_ROTATION, Body, Cell, FORMED_BYTES_MAX, Form, Row, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
 pub use stats::{DamageStats, EngineStats, StoreStats};

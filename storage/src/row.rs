@@ -5,6 +5,14 @@ use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
+/// What a process adds to its actor ID to rotate it. The bits below identify the process.
+pub const ACTOR_ROTATION: u64 = 1 << 48;
+
+/// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION`].
+pub fn is_same_process(actor: u64, other: u64) -> bool {
+    actor % ACTOR_ROTATION == other % ACTOR_ROTATION
+}
+
 /// Which cell of a key a row belongs to. A read takes the newest row of each cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cell {

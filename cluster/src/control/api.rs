@@ -8,6 +8,7 @@ use gyre_storage::{Hint, Hlc, Record, Sample, SlotSet, StorageError};
 
 use super::forming::SeedNews;
 use super::job::{Done, Job};
+use crate::actor::Actor;
 use crate::clock::agreement::{Judgement, Skew};
 use crate::decide::Standing;
 use crate::evict::{EvictionStatus, Limit};
@@ -32,7 +33,7 @@ pub struct Options {
     /// This node.
     pub node: NodeId,
     /// The actor of this process's counter cells: another after each start.
-    pub actor: u64,
+    pub actor: Actor,
     /// Random bits, which pick peers.
     pub random: u64,
     /// How long a coordinator waits for replicas.

@@ -101,7 +101,7 @@ impl Control {
         let old_ms = millis(here.settings.grace / LEFTOVER_PARTS);
         effects.push(Effect::Job(Job::LookForKept {
             ring: Arc::clone(&self.ring),
-            keeper: Keeper { node, actor: self.options.actor },
+            keeper: Keeper { node, actor: self.options.actor.clone() },
             clock,
             forget_before: Hlc::from_millis(clock.millis().saturating_sub(old_ms)),
         }));

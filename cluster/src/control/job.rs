@@ -167,7 +167,7 @@ impl Job {
             Job::LookForKept { ring, keeper, clock, forget_before } => {
                 // Intents are read first: one that is applied meanwhile may leave a hint.
                 let floor =
-                    |intents: Hlc| kept::floor(store, &ring, keeper, clock.min(intents), forget_before);
+                    |intents: Hlc| kept::floor(store, &ring, &keeper, clock.min(intents), forget_before);
                 Done::Kept(TransactionTable::oldest_logged_row(store).and_then(floor))
             }
             Job::Count { now, keys } => Done::Counted(store.settle_counts(now, keys)),

@@ -125,7 +125,7 @@ impl Control {
         here: &Here,
         effects: &mut Vec<Effect>,
     ) -> Control {
-        let (node, actor, now) = (options.node, options.actor, here.now.mono);
+        let (node, actor, now) = (options.node, options.actor.current(), here.now.mono);
         let verified =
             stored(&store, META_VERIFIED, |bytes| bytes.map_or(Ok(Verified::default()), Verified::decode));
         let verified = or_news(verified, "read which replicas agree: all is compared anew", effects);

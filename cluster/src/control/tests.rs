@@ -5,6 +5,7 @@ use std::time::Duration;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, UnixMillis, Version};
 
 use super::*;
+use crate::actor::Actor;
 use crate::gossip::Liveness;
 use crate::message::ClockReading;
 use crate::time::Now;
@@ -47,7 +48,7 @@ fn here(now_ms: u64, settings: Settings) -> Here {
 fn options(id: u64) -> Options {
     Options {
         node: NodeId(id),
-        actor: id,
+        actor: Actor::new(id),
         random: id,
         request_timeout: Duration::from_secs(1),
         seeds: Vec::new(),

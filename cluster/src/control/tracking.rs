@@ -99,7 +99,7 @@ impl Control {
         (asked_at, process, since): (MonoMicros, u64, u64),
         effects: &mut Vec<Effect>,
     ) {
-        let own = self.options.actor;
+        let own = self.options.actor.process();
         let mut changes = self.store.changes_since(since);
         changes.known = changes.known.filter(|_| process == own);
         effects.push(send(from, &Message::Changes { asked_at, process: own, changes }));

@@ -13,9 +13,11 @@ use super::shell::{OpId, Shell, Ticket, Wanted};
 use super::statistics::Statistics;
 use super::timers::Timers;
 use super::transaction::{Housekeeping, TransactionTable};
+use crate::actor::Actor;
 use crate::clock::HybridClock;
 use crate::gossip::StoreState;
 use crate::latency::Latency;
+use crate::level::Consistency;
 use crate::level::{Level, Quorum};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -36,10 +38,12 @@ pub struct CoordinatorConfig {
     /// The actor of this node's counter and sibling cells. It must be new after every start that may have lost rows (an
     /// unclean stop without `appendfsync always`, a lost disk): two rows of one actor, of which the newer knows less,
     /// lose increments and siblings. Not 0, which is [`gyre_storage::siblings::PLAIN`].
-    pub actor: u64,
+    pub actor: Actor,
     /// Under which name this node pushes elements into lists: all of its workers share it. It is new after every start, and after every change
     /// that may be stored elsewhere but not here: a [floor](gyre_storage::Elements::floor_above) says that all was seen that has this name.
     pub pusher: Arc<AtomicU64>,
+    /// How often the set of live peers has changed. All workers of a node share it.
+    pub liveness_changes: Arc<AtomicU64>,
     /// The node's unfinished transactions: all of its workers share them.
     pub transactions: Arc<TransactionTable>,
     /// How long a read, a write, a read-modify-write, or reading the clocks for a FLUSHDB may take.
@@ -66,8 +70,9 @@ impl CoordinatorConfig {
             node,
             worker: 0,
             process: actor,
-            actor,
+            actor: Actor::new(actor),
             pusher: Arc::new(AtomicU64::new(actor)),
+            liveness_changes: Arc::default(),
             transactions: Arc::default(),
             timeout: Duration::from_secs(2),
             stall_timeout: Duration::from_millis(800),
@@ -145,7 +150,23 @@ impl Environment {
         let (here, replicas) = (self.config.node, self.ring.replicas(slot));
         let beyond = || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == here)?);
         let rank = replicas.iter().position(|node| *node == here).or_else(beyond);
-        gyre_collections::actor(self.config.pusher.load(Ordering::Relaxed), rank.unwrap_or(usize::MAX))
+        let name = self.config.pusher.load(Ordering::Relaxed) ^ self.outage_salt(slot);
+        gyre_collections::actor(name, rank.unwrap_or(usize::MAX))
+    }
+
+    /// Zero while a majority of the replicas of `slot` is alive, and otherwise a number that differs in every outage.
+    ///
+    /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes of this node.
+    /// Under the same writer ID, an increment would overwrite their sum, and a trim watermark would remove their elements.
+    fn outage_salt(&self, slot: Slot) -> u64 {
+        if self.peers.is_complete {
+            return 0;
+        }
+        let replicas = self.replicas_of(slot);
+        if replicas.quorum(Consistency::Quorum).is_met_with(replicas.live_owners()) {
+            return 0;
+        }
+        (self.config.liveness_changes.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)
     }
 
     /// Something that this node has pushed into a list may be stored elsewhere, but not here.

@@ -273,7 +273,7 @@ impl ModifyOp {
             ModifyBuf::Run(_) => cx.env.pusher(cx.key.slot()),
             // A proposal in doubt may be stored elsewhere only. The name then changes, so that the next increment does not replace it.
             ModifyBuf::Add(_) if self.acceptors.is_some() => cx.env.pusher(cx.key.slot()).wrapping_add(2),
-            _ => config.actor,
+            _ => config.actor.current(),
         };
         let change = if self.group.is_empty() {
             modify::apply(&self.modify.modify(), record, now, actor)?
@@ -380,7 +380,7 @@ impl ModifyOp {
             let change = self.apply(cx, record)?;
             return Ok((change, cx.env.stamp_after(cx.now, record.newest_version())));
         }
-        let (modify, actor) = (self.modify.modify(), cx.env.config.actor);
+        let (modify, actor) = (self.modify.modify(), cx.env.config.actor.current());
         // What a node whose clock is wrong has stamped is refused from its clients as it is from itself.
         let context = modify::seen_in_context(&modify, &Record::ABSENT)?.hlc;
         if context > cx.env.clock.now() && cx.env.clock.observe(context, cx.now.wall).is_err() {

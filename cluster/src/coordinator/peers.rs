@@ -11,6 +11,7 @@
 //! A worker that was itself paused finds all its links still. That counts from when it went on, and what it had read before
 //! may have been changed since by whoever stood in for it ([`Environment::has_paused_since`]).
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Coordinator;
@@ -104,6 +105,9 @@ impl Environment {
         self.peers
             .live
             .retain(|peer| !self.peers.suspected.contains(peer) && !self.peers.silent.contains(peer));
+        if self.peers.live != before {
+            self.config.liveness_changes.fetch_add(1, Ordering::Relaxed);
+        }
         let back = self.peers.live.iter().filter(|peer| !before.contains(peer));
         // Without any peer it was this node that was away.
         let here = before.is_empty().then_some(&self.config.node);

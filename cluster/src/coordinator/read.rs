@@ -209,7 +209,7 @@ impl ReadRound {
     pub(crate) fn ask_first(&mut self, cx: &mut Context<'_>) {
         let (replicas, here) = (self.replicas, self.replicas.own_place_of(cx.env.config.node));
         // Nodes that are no replicas begin anywhere, each at its own place: so all replicas have their part in the reads of a hot key.
-        let anywhere = usize::try_from(cx.env.config.actor % PLACES_MAX as u64).unwrap_or_default();
+        let anywhere = usize::try_from(cx.env.config.actor.current() % PLACES_MAX as u64).unwrap_or_default();
         let after_here = here.map_or(anywhere, |index| index + 1);
         let order = (0..replicas.len()).map(|step| (after_here + step) % replicas.len());
         for index in replicas.by_use(order) {

@@ -27,8 +27,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{ExpiryPass, Hint, HintStats, Hlc, Record};
+use gyre_storage::{ExpiryPass, Hint, HintStats, Hlc, Record, is_same_process};
 
+use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
@@ -323,7 +324,7 @@ impl Replay {
     fn may_forget(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_foreign = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
-        is_foreign && !record.is_absent() && !goes_on_from(record, actor)
+        is_foreign && !record.is_absent() && !has_own_cell(record, |other| is_same_process(actor, other))
     }
 
     /// Notes the stamp of hints now and then, and takes the one of long enough ago.
@@ -403,13 +404,4 @@ impl Replay {
         };
         effects.push(Effect::Expire { pass, before, limit: EXPIRY_STEP });
     }
-}
-
-/// Whether `actor` has a cell in `record` that it goes on from: it must find it, with its register, where it was left
-/// ([`crate::coordinator`]). Counter cells that the register has voided do not matter. A sibling cell may be void beside
-/// another's that has seen it, and still be what its actor must go on from.
-#[must_use]
-pub fn goes_on_from(record: &Record, actor: u64) -> bool {
-    let counts = record.counters().any(|cell| cell.actor == actor && cell.base >= record.base());
-    counts || record.has_siblings() && record.sibling_state().set.seen().of(actor) > 0
 }

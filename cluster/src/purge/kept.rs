@@ -2,11 +2,11 @@
 //!
 //! Hints name keys of which others miss rows. Marks say that others miss rows that no hint names. And rows of slots that a
 //! node is no replica of may be left when neither does: because they could not be forgotten at that moment, or because the
-//! node itself counts on them. The first kind is forgotten here, the second for the life of the process.
+//! node itself counts on them. The first kind is deleted here; the second in the next pass, after the [`Actor`] was rotated.
 
-use gyre_storage::{Hlc, KeyRef, SLOTS, Slot, StorageError, Store};
+use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
 
-use crate::hints::goes_on_from;
+use crate::actor::{Actor, has_own_cell};
 use crate::node::NodeId;
 use crate::ring::Ring;
 
@@ -17,11 +17,11 @@ const PAGE_BYTES: usize = 256 << 10;
 const SLOT_SHIFT: u32 = 18;
 
 /// Whose rows are looked for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Keeper {
     pub node: NodeId,
     /// The actor of the cells that its process writes.
-    pub actor: u64,
+    pub actor: Actor,
 }
 
 /// Before which clock `keeper` keeps nothing for others: at most `clock`, its hybrid clock when this begins. Leftovers of
@@ -30,7 +30,7 @@ pub struct Keeper {
 pub fn floor(
     store: &Store,
     ring: &Ring,
-    keeper: Keeper,
+    keeper: &Keeper,
     clock: Hlc,
     forget_before: Hlc,
 ) -> Result<Hlc, StorageError> {
@@ -39,13 +39,23 @@ pub fn floor(
         return Ok(Hlc::ZERO);
     }
     let mut floor = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
+    let (actor, mut pins_old_record) = (keeper.actor.current(), false);
+    let mut may_delete = |record: &Record| {
+        let is_old = record.newest_version().hlc < forget_before;
+        let is_pinned = is_old && has_own_cell(record, |other| other == actor);
+        pins_old_record |= is_pinned;
+        is_old && !is_pinned
+    };
     let mut slot = 0;
     while slot < SLOTS {
         let end = (slot..SLOTS).find(|&at| is_foreign(at) != is_foreign(slot)).unwrap_or(SLOTS);
         if is_foreign(slot) {
-            floor = floor.min(leftovers(store, keeper, slot..end, forget_before)?);
+            floor = floor.min(leftovers(store, slot..end, &mut may_delete)?);
         }
         slot = end;
+    }
+    if pins_old_record {
+        keeper.actor.rotate();
     }
     Ok(floor)
 }
@@ -53,9 +63,8 @@ pub fn floor(
 /// The oldest row that is left in `slots`.
 fn leftovers(
     store: &Store,
-    keeper: Keeper,
     slots: std::ops::Range<Slot>,
-    forget_before: Hlc,
+    may_delete: &mut impl FnMut(&Record) -> bool,
 ) -> Result<Hlc, StorageError> {
     let (mut from, end) = (u64::from(slots.start) << SLOT_SHIFT, u64::from(slots.end) << SLOT_SHIFT);
     let mut floor = Hlc(u64::MAX);
@@ -63,8 +72,7 @@ fn leftovers(
         let page = store.scan(None, from, end, PAGE_KEYS, PAGE_BYTES, false)?;
         for (db, name, record) in &page.entries {
             let key = KeyRef::new(*db, name);
-            let is_old = record.newest_version().hlc < forget_before;
-            let is_gone = is_old && !goes_on_from(record, keeper.actor) && store.forget(key, record)?;
+            let is_gone = may_delete(record) && store.forget(key, record)?;
             if !is_gone {
                 floor = record.rows(key).map(|row| row.version.hlc).fold(floor, Hlc::min);
             }

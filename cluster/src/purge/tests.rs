@@ -4,6 +4,7 @@ use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, V
 
 use super::kept::{Keeper, floor};
 use super::*;
+use crate::actor::Actor;
 use crate::ring::RingMember;
 use crate::time::UnixMillis;
 
@@ -433,7 +434,7 @@ fn leftovers_are_forgotten_unless_they_are_young_hinted_or_counted_on() {
     };
     put(&own, 1, None, None);
     put(&foreign[0], 2, None, None);
-    let keeper = Keeper { node: NodeId(1), actor: 9 };
+    let keeper = &Keeper { node: NodeId(1), actor: Actor::new(9) };
     let floor_at =
         |at_ms: u64, before_ms: u64| floor(&store, &ring, keeper, clock(at_ms), clock(before_ms)).unwrap();
     assert_eq!(floor_at(10, 2), clock(2), "it is young");
@@ -444,6 +445,9 @@ fn leftovers_are_forgotten_unless_they_are_young_hinted_or_counted_on() {
     put(&foreign[2], 5, Some(8), None);
     assert_eq!(floor_at(10, 8), clock(4), "this process goes on from its cell");
     assert!(read(&foreign[2]).is_absent());
+    assert_ne!(keeper.actor.current(), 9, "so it rotates its actor");
+    assert_eq!(floor_at(10, 8), clock(10), "and the next pass deletes the record");
+    assert!(read(&foreign[1]).is_absent());
     put(&foreign[3], 3, None, Some(4));
     assert_eq!(floor_at(10, 8), clock(3));
     assert!(!read(&foreign[3]).is_absent(), "a hint names it");

@@ -11,14 +11,14 @@
 use std::time::Duration;
 
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{Hlc, Slot, SlotRun};
+use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
 
 use super::compare::cut;
 use super::message::RepairMessage;
 use super::transfer::{Transfers, rest_of};
 use super::work::{Answer, Entry, LISTS_MAX, Want, Work, rows_of};
 use super::{Asker, Effect, Repair, WorkId};
-use crate::hints::goes_on_from;
+use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -193,9 +193,9 @@ impl Repair {
         let Some(stray) = &mut self.stray else { return };
         stray.until = now + STRAY_TIME_MAX;
         let Some(&replica) = stray.replicas.get(to) else {
-            let actor = self.config.actor;
+            let is_own = |actor| is_same_process(actor, self.config.actor);
             let forgotten: Vec<Entry> =
-                entries.into_iter().filter(|entry| !goes_on_from(&entry.record, actor)).collect();
+                entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own)).collect();
             if !forgotten.is_empty() {
                 effects.push(Effect::Forget(forgotten));
             }

@@ -10,7 +10,7 @@ use crate::encode::{decode_row_key, decode_row_value, row_of};
 use crate::error::StorageError;
 use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 use crate::options::FsyncPolicy;
-use crate::row::{Cell, Row};
+use crate::row::{Cell, Row, is_same_process};
 
 impl Store {
     /// Writes the rows of `batch`, all or none, without reading anything, and clears it.
@@ -69,7 +69,8 @@ impl Store {
         let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
         for staged in chunks.flatten() {
             if let Some(Parsed { key, row, .. }) = parse(&staged)
-                && matches!(row.cell, Cell::Counter { actor } | Cell::Siblings { actor } if Some(actor) == own)
+                && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
+                && own.is_some_and(|own| is_same_process(actor, own))
             {
                 refused.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
             }

@@ -54,7 +54,7 @@ impl Plane {
     /// That of a process that starts.
     pub(crate) fn new(
         node: NodeId,
-        actor: u64,
+        actor: gyre_cluster::actor::Actor,
         store: &Arc<Store>,
         clock: &Arc<gyre_cluster::clock::HybridClock>,
         here: &Here,

@@ -71,7 +71,7 @@ pub(crate) struct Node {
 /// What a process knows: gone when it stops.
 pub(crate) struct Process {
     /// The actor of the cells that it writes.
-    pub(crate) actor: u64,
+    pub(crate) actor: gyre_cluster::actor::Actor,
     pub(crate) store: Arc<Store>,
     pub(crate) hlc: Arc<HybridClock>,
     pub(crate) time_check: TimeCheck,
@@ -201,9 +201,9 @@ impl Node {
         };
         let workers = (0..WORKERS).map(worker).collect();
         let pusher = Arc::clone(&config.pusher);
-        let control = Plane::new(id, actor, &store, &hlc, &self.here(env), env);
+        let control = Plane::new(id, config.actor.clone(), &store, &hlc, &self.here(env), env);
         self.process = Some(Process {
-            actor,
+            actor: config.actor.clone(),
             store,
             hlc,
             time_check: TimeCheck::default(),

@@ -233,7 +233,7 @@ impl World {
             // It may not stamp anything yet.
             return self.end_transaction(id, End::Refused);
         }
-        let (actor, pusher) = (process.actor, process.pusher());
+        let (actor, pusher) = (process.actor.current(), process.pusher());
         let seen = self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let (hlc, store) = (shell.hlc, shell.store);
             let stamp = |seen: Version| {

@@ -362,7 +362,7 @@ fn nodes_that_are_no_replicas_read_a_key_from_all_that_are() {
     let mut read_from = BTreeMap::new();
     for actor in 0..24 {
         let mut bench = Bench::with(5, |replicas| !replicas.contains(&NodeId(1)));
-        bench.core.env.config.actor = actor;
+        bench.core.env.config.actor = crate::actor::Actor::new(actor);
         bench.read(QUORUM);
         assert_eq!(bench.shell.sent.len(), 2);
         assert!(matches!(bench.requests(bench.shell.sent[0].to.0)[0].1, Message::Read { .. }));

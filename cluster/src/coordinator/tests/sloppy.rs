@@ -479,3 +479,21 @@ fn a_hand_over_fails_when_the_target_is_down_refuses_dies_or_is_silent() {
     let tag = replay(&mut bench, 3);
     assert_eq!(bench.outcome(tag), unavailable(1, 0));
 }
+
+/// Fallbacks delete their rows after hinted handoff, so the second outage does not show what was written in the first.
+#[test]
+fn each_outage_of_a_majority_of_replicas_gets_a_new_writer_id() {
+    let mut bench = Bench::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    let writer_id = |bench: &Bench| bench.core.pusher(KeyRef::new(0, bench.key.as_bytes()));
+    let (healthy, replicas) = (writer_id(&bench), bench.replicas.clone());
+    let mut used = vec![healthy];
+    for _ in 0..3 {
+        bench.down(replicas[0].0);
+        assert_eq!(writer_id(&bench), healthy, "a majority still holds the earlier writes");
+        bench.down(replicas[1].0);
+        assert!(!used.contains(&writer_id(&bench)));
+        used.push(writer_id(&bench));
+        replicas[..2].iter().for_each(|&replica| bench.core.peer_up(&mut bench.shell, replica));
+        assert_eq!(writer_id(&bench), healthy);
+    }
+}

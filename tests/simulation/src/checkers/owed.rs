@@ -8,9 +8,9 @@
 
 use std::collections::BTreeSet;
 
-use gyre_cluster::hints::goes_on_from;
+use gyre_cluster::actor::has_own_cell;
 use gyre_cluster::ring::Ring;
-use gyre_storage::{KeyRef, PREFIX_END, Version};
+use gyre_storage::{KeyRef, PREFIX_END, Version, is_same_process};
 
 use super::{Checkers, Verdict, ensure};
 use crate::history::{End, History, Key};
@@ -106,7 +106,7 @@ impl Owed {
                     Key::index_of(&name).is_some_and(|key| self.is_unhinted(key, record.newest_version()));
                 ensure!(
                     ring.is_replica(node, KeyRef::new(db, &name).slot())
-                        || goes_on_from(&record, *actor)
+                        || has_own_cell(&record, |other| is_same_process(actor.current(), other))
                         || is_unhinted,
                     "{} still keeps {record:?} of {} for others, who have it",
                     node,
