@@ -1,6 +1,9 @@
-//! The figures of docs/performance.md, by simulation: `cargo run --release -p gyre-cluster --example
-//! gossip_figures -- NODES [PART…]` prints one line for each part: `loss`, `spread` (of changes), `crash`, `threshold`;
-//! all but the last unless told. `loss:PERCENT:SECONDS` is one loss for as long as that. The seed is 1, 2, …, and printed.
+//! Produces the gossip figures of docs/performance.md by simulation.
+//!
+//! `cargo run --release -p gyre-cluster --example gossip_figures -- NODES [PART…]` prints one line for each
+//! part: `loss`, `spread` (propagation of state changes), `crash` and `threshold`. The default is every part
+//! except `threshold`. `loss:PERCENT:SECONDS` measures one loss rate for the given duration. The seeds are 1,
+//! 2, … and are printed.
 
 #![expect(
     clippy::indexing_slicing,
@@ -19,26 +22,26 @@ use gyre_cluster::gossip::GossipSettings;
 use gyre_cluster::time::MonoMicros;
 use world::World;
 
-/// How much is simulated for one size of cluster.
+/// Simulation parameters for one cluster size.
 struct Plan {
     nodes: usize,
-    /// How many worlds, with seeds from 1.
+    /// Number of simulated clusters, with seeds starting at 1.
     worlds: u64,
-    /// For how long each runs before anything is measured, in seconds.
+    /// Warm-up time before measuring, in seconds.
     warm_s: u64,
-    /// The losses at which false suspicions are counted, in percent.
+    /// Message loss rates at which false suspicions are counted, in percent.
     losses: Vec<u64>,
-    /// For how long, at each loss, in seconds.
+    /// Run time at each loss rate, in seconds.
     loss_s: u64,
-    /// How long without loss then, so that the mean gaps are those of a good network again, in seconds.
+    /// Lossless run time afterward, in seconds, to let the mean heartbeat intervals return to normal.
     settle_s: u64,
-    /// How many changes are followed in each world.
+    /// Number of state changes traced in each cluster.
     changes: usize,
-    /// For how long each has time to reach everyone, in seconds.
+    /// Time allowed for each change to reach all nodes, in seconds.
     change_s: u64,
-    /// How many nodes crash in each world, at once.
+    /// Number of nodes that crash simultaneously in each cluster.
     crashes: usize,
-    /// For how long the others are watched then, in seconds.
+    /// Time for which the surviving nodes are observed after the crash, in seconds.
     crash_s: u64,
 }
 
@@ -72,7 +75,7 @@ impl Plan {
         world
     }
 
-    /// Measures in the world given and in those of the other seeds.
+    /// Runs `measure` on `first`, then on a warmed-up cluster for each remaining seed.
     fn each(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
         measure(first);
         (2..=self.worlds).for_each(|seed| measure(&mut self.warm(seed, GossipSettings::default())));
@@ -113,7 +116,7 @@ fn main() {
     println!("({:.0} s of real time)", started.elapsed().as_secs_f64());
 }
 
-/// False suspicions and traffic at several rates of loss, nobody being down.
+/// Measures false suspicions and traffic at several loss rates, with all nodes up.
 fn loss(plan: &Plan, world: &mut World) {
     for percent in &plan.losses {
         world.loss_per_mille = percent * 10;
@@ -141,7 +144,7 @@ fn loss(plan: &Plan, world: &mut World) {
     world.run_for(plan.settle_s * 1_000);
 }
 
-/// What phi is at this moment, for a sample of observers.
+/// Current phi values, for a sample of observers.
 fn phis(world: &World) -> Vec<f64> {
     let step = (world.count() / 100).max(1);
     let observers = (0..world.count()).step_by(step);
@@ -150,7 +153,7 @@ fn phis(world: &World) -> Vec<f64> {
         .collect()
 }
 
-/// Rounds until everyone has a change; no loss.
+/// Measures the gossip rounds needed for a change to reach all nodes, without message loss.
 fn spread(plan: &Plan, first: &mut World) {
     let (mut halves, mut lasts) = (Vec::new(), Vec::new());
     plan.each(first, |world| {
@@ -168,7 +171,7 @@ fn spread(plan: &Plan, first: &mut World) {
     println!("rounds until all have a change: {}", quantiles(lasts));
 }
 
-/// Seconds until everyone has noticed a crash; no loss.
+/// Measures the seconds until all nodes have detected a crash, without message loss.
 fn crashes(plan: &Plan, first: &mut World) {
     let (mut noticed, mut missed) = (Vec::new(), 0);
     plan.each(first, |world| {
@@ -179,7 +182,8 @@ fn crashes(plan: &Plan, first: &mut World) {
     println!("seconds until a crash is noticed, over observers: {}; {missed} never", quantiles(noticed));
 }
 
-/// Crashes some nodes. Answers after how many seconds each other node had noticed each, and how many have not.
+/// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
+/// the number of pairs with no detection.
 fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
     world.run_off_beat();
     let mut dead = Vec::new();
@@ -201,7 +205,7 @@ fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
     (times, missed)
 }
 
-/// What other thresholds would do: false suspicions at 20 % loss, and the time to notice a crash.
+/// Compares phi thresholds by false suspicions under message loss and by crash detection time.
 fn thresholds(plan: &Plan) {
     for phi_threshold in [1.0, 2.0, 3.0, 4.0, 5.0, 8.0, 12.0] {
         let settings = GossipSettings { phi_threshold, ..GossipSettings::default() };

@@ -1,6 +1,9 @@
-//! What an exchange costs: bytes and rows between two nodes of a million keys each, real stores and cores, no network;
-//! compared with a model that then says what a billion keys cost. A million keys in sixteen slots stand for a billion:
-//! each slot holds as many. `docs/performance.md` has the table.
+//! Measures the bytes and rows that an anti-entropy session transfers between two nodes of a million keys
+//! each, using real stores and cores but no network.
+//!
+//! The measurements validate a cost model, which is then extrapolated to a billion keys. A million keys in
+//! sixteen slots represent a billion keys, because each slot holds the same number. `docs/performance.md` has
+//! the table.
 //!
 //!     cargo run --release -p gyre-cluster --example repair_figures [KEYS]
 #![allow(
@@ -26,11 +29,11 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SlotSet, Store, Version};
 
 const VALUE: [u8; 64] = [7; 64];
 const SLOTS: f64 = 16_384.0;
-/// Slots that a sample of a larger node has: [`sampled_key`] takes four bits.
+/// Number of slots in the sample of a larger node: [`sampled_key`] uses four bits.
 const SAMPLE_SLOTS: u64 = 16;
-/// How far the model may be off.
+/// Maximum relative error of the model.
 const MODEL_ERROR_MAX: f64 = 0.15;
-/// Bytes of a frame's head and of a message's kind, which every message has besides.
+/// Overhead of each message: the frame header and the message type.
 const FRAME_BYTES: u64 = 15;
 
 struct Node {
@@ -40,7 +43,7 @@ struct Node {
     works: VecDeque<(WorkId, Work)>,
 }
 
-/// What one exchange took.
+/// Cost of one anti-entropy session.
 struct Cost {
     bytes: u64,
     messages: u64,
@@ -53,7 +56,7 @@ struct Pair {
     nodes: [Node; 2],
     clock: u64,
     now: MonoMicros,
-    /// How its keys are called.
+    /// Maps a key's number to its name.
     key: fn(u64) -> String,
 }
 
@@ -98,7 +101,7 @@ impl Pair {
         [0, 1].map(|id| self.nodes[id].store.tree_sums(&[PrefixRange::ALL]).unwrap()[0].sum)
     }
 
-    /// Has `slots` compared, and answers what that took.
+    /// Runs an anti-entropy session over `slots` and returns its cost.
     fn exchange(&mut self, slots: &SlotSet) -> Cost {
         let started = Instant::now();
         let mut cost = Cost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, took: Duration::ZERO };
@@ -148,9 +151,9 @@ fn key(number: u64) -> String {
     format!("user:{number:012}")
 }
 
-/// The same, as long, in few slots.
+/// A key of the same length as [`key`], confined to a few slots by a hash tag.
 fn sampled_key(number: u64) -> String {
-    // Scattered, so that keys at even distances come to all slots.
+    // Hash the number, so that evenly spaced keys cover all sampled slots.
     let tag = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60;
     format!("{{{tag:03}}}{number:012}")
 }
@@ -162,28 +165,28 @@ fn sampled_slots() -> SlotSet {
     slots
 }
 
-/// What a model knows of an exchange beside its keys.
+/// Model parameters of a session, other than its key counts.
 #[derive(Clone, Copy)]
 struct Shape {
-    /// Parts of the ring that are compared by themselves.
+    /// Number of ring portions that are compared independently.
     portions: f64,
-    /// Keys of the ranges that each begins with.
+    /// Number of keys in each range at the start of a portion's comparison.
     in_range: f64,
 }
 
-/// That of `keys` keys on all slots.
+/// The shape for `keys` keys spread over all slots.
 fn shape(keys: f64) -> Shape {
     let per_slot = keys / SLOTS;
-    // A portion has 65,536 keys or one slot, 4,096 slots at most; the first is 256 slots.
+    // A portion has 65,536 keys, but at least one slot and at most 4,096. The first has 256 slots.
     let slots = (65_536.0 / per_slot).floor().clamp(1.0, 4_096.0);
     let first = 256.0f64;
     let portions = 1.0 + ((SLOTS - first) / slots).ceil();
     Shape { portions, in_range: (per_slot * slots).min(keys) }
 }
 
-/// Bytes that an exchange over `keys` keys takes of which `differ` differ, scattered; all messages with their frames.
+/// Predicted bytes, including framing, of a session over `keys` keys of which `differ` scattered ones differ.
 fn model(keys: f64, differ: f64, Shape { portions, mut in_range }: Shape) -> f64 {
-    // Request, answer, and that it is verified.
+    // The request, the reply, and the notification that the portion is verified.
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
     let share = differ / keys;
     let differs = |keys: f64| 1.0 - (1.0 - share).powf(keys);
@@ -194,9 +197,9 @@ fn model(keys: f64, differ: f64, Shape { portions, mut in_range }: Shape) -> f64
         bytes += ranges * (7.0 + parts * (8.0 + count_bytes));
         in_range /= parts;
     }
-    // Keys of a range that differs: one that does, and as many others as usual.
+    // The key listing of a differing range: one differing key plus the average number of others.
     bytes += keys / in_range * differs(in_range) * (5.0 + 2.0 + 32.0 * (in_range + 1.0));
-    // The wish for a record, the record with key and value, and a part of the messages it is sent in.
+    // The request for a record, the record with its key and value, and its share of the message overhead.
     let record = 1.0 + 1.0 + 17.0 + 1.0 + 19.0 + VALUE.len() as f64;
     bytes + differ * (7.0 + 8.0 + record + 1.0)
 }
@@ -215,7 +218,8 @@ fn main() {
     println!("{keys} keys on all slots");
     measure(keys, key, &SlotSet::all(), shape(keys as f64));
     println!("\n{keys} keys in {SAMPLE_SLOTS} slots");
-    // Slots that are no neighbours, each a range of its own. How many portions they come to the first exchange tells.
+    // The slots are not adjacent, so each is a separate range. The first session reveals the number of
+    // portions.
     let sample = Shape { portions: 0.0, in_range: keys as f64 / SAMPLE_SLOTS as f64 };
     measure(keys, sampled_key, &sampled_slots(), sample);
     println!("\n| of 1,000,000,000 keys differ | bytes by the model | for each row that differs |");
@@ -240,7 +244,7 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
     for (round, per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {
         let differ = keys * per_million / 1_000_000;
         let stride = keys.checked_div(differ).unwrap_or(1);
-        // Half of them are newer on one side, half on the other.
+        // Each node has the newer version of half of the differing keys.
         for node in [0u64, 1] {
             let numbers = (0..differ).filter(|number| number % 2 == node).map(|number| number * stride);
             pair.put(node as usize, numbers, 10 + round as u64);

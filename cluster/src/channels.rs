@@ -1,11 +1,13 @@
-//! Publish and subscribe: who listens to what, and who knows.
+//! Pub/sub routing: local subscriptions, and the cluster-wide directory of subscribers.
 //!
-//! A node knows what its own clients listen to. How many clients of it listen to a channel it tells the replicas of the channel's slot; which
-//! patterns they have, all nodes. So a message goes to a replica of its channel, and from there once to each node that has a listener,
-//! however many nodes there are.
+//! A node tracks the subscriptions of its own clients. It announces a channel's subscriber count to the
+//! replicas of the channel's slot, and its patterns to all nodes. A published message therefore goes to one
+//! replica of its channel, and from there once to each node that has a subscriber, regardless of the cluster
+//! size.
 //!
-//! What is told are changes, in order, by the link of each worker. When a link is new, or the ring has changed, all is told anew. Until a node
-//! has done that, every message is sent to it: so nothing is missed because somebody does not know yet.
+//! Announcements are deltas, sent in order over each worker's link. After a reconnect or a ring change, the
+//! worker resends its full state. Until a node has completed this resync, it is sent every message, so an
+//! incomplete directory never causes a missed message.
 
 mod others;
 mod own;
@@ -27,21 +29,21 @@ use crate::tracking::Reader;
 use others::Others;
 use own::Own;
 
-/// A name, shared by all who hold it.
+/// A reference-counted channel name or pattern.
 pub type Name = Arc<[u8]>;
 
-/// What is listened to. Names of one kind mean nothing to the others.
+/// The kind of a subscription. Each kind is a separate namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// `SUBSCRIBE`, `PUBLISH`.
     Channel,
-    /// `PSUBSCRIBE`: all channels that it matches.
+    /// `PSUBSCRIBE`: all channels that match a pattern.
     Pattern,
     /// `SSUBSCRIBE`, `SPUBLISH`.
     Shard,
 }
 
-/// One of something for each [`Kind`].
+/// One `T` for each [`Kind`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ByKind<T> {
     pub channels: T,
@@ -67,8 +69,10 @@ impl<T> ByKind<T> {
     }
 }
 
-/// What others are told of a name. Of a channel a hash is enough: whoever has its listeners knows the name. If two should have the same, one
-/// node more gets a message, and drops it.
+/// A subscription name as announced to other nodes.
+///
+/// A hash is enough for a channel, because the subscribers' node knows the full name. After a hash collision,
+/// one extra node receives the message and drops it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     Channel(u128),
@@ -85,30 +89,30 @@ impl Topic {
     }
 }
 
-/// Whom a message is for.
+/// The recipients of a published message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Audience {
-    /// How many clients get it, as far as known; one that listens to several names that fit counts for each.
+    /// Number of known recipients. A client counts once for each matching subscription.
     pub clients: usize,
-    /// The other nodes to send it to, ascending.
+    /// The other nodes to forward the message to, in ascending order.
     pub nodes: Vec<NodeId>,
-    /// Those of this node, as [`Channels::listeners`].
+    /// The local recipients, as returned by [`Channels::listeners`].
     pub own: Vec<Listeners>,
 }
 
-/// Clients that get a message for one reason.
+/// The clients that receive a message through the same channel or pattern subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listeners {
-    /// The pattern that they have; `None`: the channel itself.
+    /// The matching pattern, or `None` for a subscription to the channel itself.
     pub pattern: Option<Name>,
     pub readers: Vec<Reader>,
 }
 
-/// This node has as many subscriptions as it may.
+/// This node has reached its memory limit for subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
-/// See the [module](self).
+/// A node's pub/sub routing state. See the [module](self).
 #[derive(Default)]
 pub struct Channels {
     route: Route,
@@ -116,12 +120,12 @@ pub struct Channels {
     others: Others,
 }
 
-/// By what all nodes find each other.
+/// The ring that assigns channels to nodes.
 pub struct Route {
     /// This node.
     pub here: NodeId,
     pub ring: Arc<Ring>,
-    /// Names the ring: two of the same are equal.
+    /// Identifies the ring: rings with the same epoch are equal.
     pub epoch: u64,
 }
 
@@ -132,30 +136,31 @@ impl Default for Route {
 }
 
 impl Route {
-    /// All others that own something.
+    /// All other ring members.
     fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.ring.members().iter().copied().filter(|node| *node != self.here)
     }
 }
 
 impl Channels {
-    /// Goes by `route` from now on.
+    /// Switches to `route`.
     pub fn set_route(&mut self, route: Route) {
         self.route = route;
         self.others.look_who_is_unknown(&self.route);
     }
 
-    /// The epoch of the route.
+    /// The epoch of the current route.
     pub fn epoch(&self) -> u64 {
         self.route.epoch
     }
 
-    /// Which nodes know who listens to channel `name`, the first of them before the others; none before there is a ring.
+    /// The nodes that track the subscribers of channel `name`, in order of preference. Empty until there is a
+    /// ring.
     pub fn replicas(&self, name: &[u8]) -> &[NodeId] {
         self.route.ring.replicas(slot_of(name))
     }
 
-    /// Which other nodes must know how many clients of this one listen to `name`.
+    /// The other nodes to which this node must announce its subscriber count for `name`.
     pub fn confidants(&self, kind: Kind, name: &[u8]) -> Vec<NodeId> {
         match kind {
             Kind::Pattern => self.route.others().collect(),
@@ -166,7 +171,8 @@ impl Channels {
         }
     }
 
-    /// `reader` listens to `name` now, or no longer. Answers whether that is a change.
+    /// Subscribes `reader` to `name` if `is_on`, and unsubscribes it otherwise. Returns whether anything
+    /// changed.
     pub fn change(&mut self, reader: Reader, kind: Kind, name: &[u8], is_on: bool) -> Result<bool, Full> {
         if is_on {
             self.own.subscribe(reader, kind, name)
@@ -175,22 +181,22 @@ impl Channels {
         }
     }
 
-    /// What `reader` listens to.
+    /// The subscriptions of `reader`.
     pub fn names_of(&self, reader: Reader, kind: Kind) -> Vec<Name> {
         self.own.names_of(reader, kind)
     }
 
-    /// The names that clients of this node listen to and that match `pattern`.
+    /// The locally subscribed names that match `pattern`.
     pub fn names(&self, kind: Kind, pattern: &[u8]) -> Vec<Name> {
         self.own.names(kind, pattern)
     }
 
-    /// To how many names of each kind clients of this node listen.
+    /// The number of locally subscribed names of each kind.
     pub fn counts(&self) -> ByKind<usize> {
         self.own.counts()
     }
 
-    /// How many patterns all nodes have together.
+    /// The number of distinct patterns in the cluster.
     pub fn patterns(&self) -> usize {
         let mut all = self.own.names(Kind::Pattern, b"*");
         all.extend(self.others.patterns());
@@ -199,12 +205,13 @@ impl Channels {
         all.len()
     }
 
-    /// The clients of this node that get a message of `channel`, in the order in which they do.
+    /// The local recipients of a message on `channel`, in delivery order.
     pub fn listeners(&self, kind: Kind, channel: &[u8]) -> Vec<Listeners> {
         self.own.listeners(kind, channel)
     }
 
-    /// Whom a message of `channel` is for. If this node does not keep count of its listeners it is sent to all.
+    /// The recipients of a message on `channel`. If this node is not a replica of the channel, the message
+    /// goes to all nodes.
     pub fn audience(&self, kind: Kind, channel: &[u8]) -> Audience {
         let own = self.own.listeners(kind, channel);
         let clients = own.iter().map(|listeners| listeners.readers.len()).sum();
@@ -220,13 +227,16 @@ impl Channels {
         audience
     }
 
-    /// How many clients listen to channel `name` itself, if this node keeps count.
+    /// The number of subscribers of channel `name`, excluding patterns. Complete only on a replica of the
+    /// channel.
     pub fn count(&self, kind: Kind, name: &[u8]) -> usize {
         self.own.count(kind, name) + self.others.count(&Topic::new(kind, name))
     }
 
-    /// Tells `to` all it must know of the clients that `are_told`, those of one worker. `send` answers `false` if a step cannot leave: then the
-    /// rest is not told either, and `to` goes on to get all messages.
+    /// Resyncs one worker's subscriptions to node `to`. `are_told` selects that worker's clients.
+    ///
+    /// `send` returns `false` if a step cannot be sent. The resync then stops, and `to` continues to treat
+    /// this node's subscriptions as unknown and to forward every message to it.
     pub fn introduce(
         &self,
         to: NodeId,
@@ -248,7 +258,8 @@ impl Channels {
         }
     }
 
-    /// Node `from` has told by `source` that all is told anew, how many listen, or that all is told. Other steps change nothing.
+    /// Applies an announcement that node `from` sent over `source`: the start of a resync, a subscriber count
+    /// delta, or the end of a resync. Other steps are ignored.
     pub fn hear(&mut self, source: Source, from: NodeId, step: &Step<'_>) {
         self.others.hear(source, from, step);
         if matches!(step, Step::Anew | Step::Complete { .. }) {
@@ -256,7 +267,7 @@ impl Channels {
         }
     }
 
-    /// Nothing comes by `source` any more.
+    /// Drops the announcements received over `source`, which has closed.
     pub fn forget(&mut self, source: Source) {
         self.others.forget(source);
         self.others.look_who_is_unknown(&self.route);

@@ -1,15 +1,19 @@
-//! The hybrid logical clock: one per node, shared by its workers.
+//! The hybrid logical clock (HLC): one per node, shared by its workers.
 //!
-//! Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in Globally
-//! Distributed Databases" (2014), section 3.3, in the packed form of section 6: 48 bits of physical time and 16 of
-//! counter compare as one integer. Three deviations: the counter begins at the part of the millisecond, so that the stamps of two nodes
-//! are rarely equal; a stamp is `max(last + 1, wall)` on that integer, so that a full
-//! counter carries into the milliseconds instead of overflowing; and a remote clock too far ahead of our own wall
-//! clock is refused (section 6 of the paper proposes the same), so that one wrong clock cannot drag the cluster
-//! into the future.
+//! Follows Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in
+//! Globally Distributed Databases" (2014), section 3.3, in the packed form of section 6: 48 bits of physical
+//! time and a 16-bit counter compare as one integer. There are three deviations:
 //!
-//! "Wall" is everywhere what the [agreement](agreement) of the members makes of this node's wall clock: the *time*. It is kept
-//! here as one number that is added to the monotonic clock, so reading it costs no look at the wall clock.
+//! - The counter starts at the fraction of the current millisecond, so two nodes rarely produce equal
+//!   timestamps.
+//! - A timestamp is `max(last + 1, wall)` on the packed integer, so a full counter carries into the
+//!   milliseconds instead of overflowing.
+//! - A remote timestamp too far ahead of the local wall clock is rejected (as section 6 also proposes), so
+//!   one wrong clock cannot drag the cluster into the future.
+//!
+//! Throughout the crate, "wall" means the *cluster time*: this node's wall clock as corrected by [clock
+//! agreement](agreement) among the members. It is stored as an offset from the monotonic clock, so reading it
+//! does not read the system's wall clock.
 
 pub mod agreement;
 mod sample;
@@ -21,16 +25,17 @@ use gyre_storage::{Hlc, UnixMillis, Version};
 use crate::message::ClockReading;
 use crate::time::{MonoMicros, Now};
 
-/// How far a remote clock may be ahead of our wall clock unless configured otherwise, in milliseconds.
+/// Default limit on how far a remote clock may be ahead of the local wall clock, in milliseconds.
 pub const CLOCK_DRIFT_MS_MAX: u64 = 500;
 
-/// A remote clock is further ahead of our wall clock than allowed. The message that carried it is to be refused.
+/// A remote clock is too far ahead of the local wall clock. The caller must reject the message that carried
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sender's clock is {ahead_ms} ms ahead of ours, more than {allowed_ms} ms")]
 pub struct ClockDrift {
     /// How far the remote clock is ahead, in milliseconds.
     pub ahead_ms: u64,
-    /// How far it may be.
+    /// The allowed drift, in milliseconds.
     pub allowed_ms: u64,
 }
 
@@ -39,11 +44,11 @@ pub struct ClockDrift {
 pub struct HybridClock {
     last: AtomicU64,
     drift_ms_max: u64,
-    /// How far the hybrid clocks of most members are: see [`HybridClock::follow`].
+    /// The HLC value that a majority of members has reached, in milliseconds. See [`HybridClock::follow`].
     majority_ms: AtomicU64,
-    /// Whether the node has a time to stamp by.
+    /// Whether the node has a trusted time from which to generate timestamps.
     is_settled: AtomicBool,
-    /// The time minus the monotonic clock, in microseconds.
+    /// The cluster time minus the monotonic clock, in microseconds.
     offset_us: AtomicI64,
 }
 
@@ -54,7 +59,7 @@ impl Default for HybridClock {
 }
 
 impl HybridClock {
-    /// A clock at zero that refuses remote clocks more than `drift_ms_max` milliseconds ahead.
+    /// Creates a clock at zero that rejects remote clocks more than `drift_ms_max` milliseconds ahead.
     pub const fn new(drift_ms_max: u64) -> HybridClock {
         HybridClock {
             last: AtomicU64::new(0),
@@ -65,18 +70,18 @@ impl HybridClock {
         }
     }
 
-    /// The time is `offset_us` microseconds ahead of the monotonic clock from now on.
+    /// Sets the cluster time to the monotonic clock plus `offset_us` microseconds.
     pub fn set_offset(&self, offset_us: i64) {
         self.offset_us.store(offset_us, Ordering::Relaxed);
     }
 
-    /// Both clocks when the monotonic one shows `mono`.
+    /// The monotonic time and the cluster time at the instant `mono`.
     pub fn at(&self, mono: MonoMicros) -> Now {
         Now { mono, wall: UnixMillis(self.time_us(mono) / 1_000) }
     }
 
-    /// What a peer that asks at `mono` for this node's clock is told; the wall clock shows `wall_us`, in microseconds since the
-    /// Unix epoch.
+    /// The reply to a peer's clock probe at `mono`. `wall_us` is the system's wall clock, in microseconds
+    /// since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
         ClockReading { wall_us, time_us: self.is_settled().then(|| self.time_us(mono)) }
     }
@@ -85,39 +90,45 @@ impl HybridClock {
         mono.0.saturating_add_signed(self.offset_us.load(Ordering::Relaxed))
     }
 
-    /// How far the clocks of two members may differ, in milliseconds.
+    /// The allowed clock drift between two members, in milliseconds.
     pub const fn drift_ms_max(&self) -> u64 {
         self.drift_ms_max
     }
 
-    /// Whether the wall clock that stamps are made of may be believed; a coordinator begins nothing until then. True
-    /// unless [`HybridClock::set_settled`] says otherwise.
+    /// Whether the wall clock is trusted for timestamps. A coordinator starts no operation until it is. True
+    /// unless changed by [`HybridClock::set_settled`].
     pub fn is_settled(&self) -> bool {
         self.is_settled.load(Ordering::Relaxed)
     }
 
-    /// Says whether the wall clock may be believed.
+    /// Sets whether the wall clock is trusted.
     pub fn set_settled(&self, is_settled: bool) {
         self.is_settled.store(is_settled, Ordering::Relaxed);
     }
 
-    /// Lets remote clocks be as far ahead of `majority` as of the wall clock. If most members' hybrid clocks are that
-    /// far, the wall clocks of most were wrong once, and there is no cluster without them.
+    /// Measures drift from `majority` when that is ahead of the wall clock.
+    ///
+    /// If a majority's HLCs are that far ahead, a majority's wall clocks were wrong at some point, and the
+    /// cluster cannot work if those members are rejected.
     pub fn follow(&self, majority: Hlc) {
         self.majority_ms.store(majority.millis(), Ordering::Relaxed);
     }
 
-    /// A stamp for an event at wall-clock time `wall`: greater than every stamp given and every clock observed
-    /// before, on any thread, and never behind `wall`. Only a clock that [is settled](HybridClock::is_settled) stamps.
+    /// Generates a timestamp for an event at `wall`. It is greater than every timestamp previously generated
+    /// or observed on any thread, and never behind `wall`. The clock must be
+    /// [trusted](HybridClock::is_settled).
     ///
     /// # Panics
-    /// In the year 10889, when 48 bits of milliseconds are used up: a stamp must never repeat.
+    /// In the year 10889, when 48 bits of milliseconds are exhausted: a timestamp must never repeat.
     pub fn stamp(&self, wall: UnixMillis) -> Hlc {
         self.stamp_from(Hlc::from_millis(wall.0))
     }
 
-    /// As [`stamp`](HybridClock::stamp), to the microsecond where `now` is [of this clock](HybridClock::at): so the stamps of two nodes
-    /// follow each other as the events do, if these are no nearer than the clocks. The counter holds the part of the millisecond.
+    /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` comes from [this
+    /// clock](HybridClock::at). The counter holds the fraction of the millisecond.
+    ///
+    /// Timestamps from two nodes thus have the order of their events, unless the events are closer together
+    /// than the clock skew.
     pub fn stamp_at(&self, now: Now) -> Hlc {
         const COUNTS_A_MICRO: u64 = (1 << 16) / 1_000;
         let (time_us, start) = (self.time_us(now.mono), Hlc::from_millis(now.wall.0));
@@ -142,8 +153,10 @@ impl HybridClock {
         }
     }
 
-    /// A version of `node` after `seen`, for a row that is made from what was read. Only if `seen` lies so far in the future that
-    /// the clock refuses to follow it, the version is not one of the clock's: the next after `seen`.
+    /// Generates a version of `node` that is greater than `seen`, for a row derived from a read.
+    ///
+    /// If `seen` is so far in the future that the clock rejects it, the result is the successor of `seen` and
+    /// does not come from the clock.
     pub fn stamp_after(&self, now: Now, node: u64, seen: Version) -> Version {
         let version = Version { hlc: self.stamp_at(now), node };
         if version > seen {
@@ -155,11 +168,11 @@ impl HybridClock {
         Version { hlc: Hlc(seen.hlc.0.saturating_add(1)), node }
     }
 
-    /// Takes notice of a clock value that a message carried: every later stamp is greater. One that this clock has
-    /// passed is never refused, since it changes nothing.
+    /// Merges a timestamp received in a message, so that every later timestamp is greater. A timestamp that
+    /// this clock has already passed is never rejected, since it changes nothing.
     ///
     /// # Errors
-    /// [`ClockDrift`] if `remote` is too far ahead of `wall`; the clock then stays where it was.
+    /// [`ClockDrift`] if `remote` is too far ahead of `wall`. The clock is then unchanged.
     pub fn observe(&self, remote: Hlc, wall: UnixMillis) -> Result<(), ClockDrift> {
         if remote <= self.now() {
             return Ok(());
@@ -173,24 +186,30 @@ impl HybridClock {
         Ok(())
     }
 
-    /// A value between everything given or observed before and everything given later, for those who note when they
-    /// looked at something: a stamp, or, while `wall` may not be believed, the next value whatever it shows.
+    /// Returns a value that separates all earlier timestamps, generated or observed, from all later ones.
+    /// Callers use it to record when they read something.
+    ///
+    /// This is an ordinary timestamp if the wall clock is trusted. Otherwise it ignores `wall` and is the
+    /// clock's next value.
     pub fn mark(&self, wall: UnixMillis) -> Hlc {
         self.advance(if self.is_settled() { Hlc::from_millis(wall.0) } else { Hlc::ZERO })
     }
 
-    /// The latest value given or observed, without advancing: what outgoing messages carry.
+    /// The latest timestamp generated or observed, without advancing the clock. Outgoing messages carry it.
     pub fn now(&self) -> Hlc {
         Hlc(self.last.load(Ordering::Acquire))
     }
 
-    /// Raises the clock to `mark` if it is behind, however far: for the durable high-water mark at start, so that a
-    /// wall clock set back while the node was down cannot make it stamp the past again.
+    /// Raises the clock to at least `mark`, with no drift check.
+    ///
+    /// Called at startup with the durable high-water mark, so that timestamps cannot regress if the wall
+    /// clock was set back while the node was down.
     pub fn raise_to(&self, mark: Hlc) {
         self.last.fetch_max(mark.0, Ordering::AcqRel);
     }
 
-    /// How far the clock runs ahead of `wall`, in milliseconds. Beyond the allowed drift, peers refuse us.
+    /// How far the HLC is ahead of `wall`, in milliseconds. Beyond the allowed drift, peers reject this
+    /// node's messages.
     pub fn ahead_ms(&self, wall: UnixMillis) -> u64 {
         self.now().millis().saturating_sub(wall.0)
     }

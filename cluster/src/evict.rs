@@ -1,14 +1,15 @@
-//! Eviction: keeping a node's keys below a stated size.
+//! Eviction: keeps a node's data below a configured size.
 //!
-//! A *round* begins when what was written since the last one may have passed the limit. It weighs all keys. If they weigh more than nine tenths of
-//! the limit, a *hand* goes on around the ring, and of each page of keys it evicts the fifth that is least worth keeping. Keys stand in the order of
-//! their hashes, so that is the sampling of Redis (`evict.c`, `maxmemory-samples 5`) with a larger pool.
+//! A *round* starts when the bytes written since the last round may have exceeded the limit. It first
+//! measures the size of all keys. If they exceed 90% of the limit, a cursor advances around the ring and
+//! evicts the lowest-ranked fifth of each page of keys. Keys are stored in hash order, so this is Redis's
+//! sampling (`evict.c`, `maxmemory-samples 5`) with a larger pool.
 //!
-//! Each node evicts only keys that it leads, and only its share: the other replicas do the same. An eviction is a deletion, for all replicas.
-//! Deviation from Redis: no write waits for it.
+//! A node evicts only keys for which it is the primary, and only its share of the excess; the other replicas
+//! do the same. An eviction is a deletion on all replicas. Unlike in Redis, writes never wait for eviction.
 //!
-//! It is a state machine: the shell calls [`step`](Evictor::step), answers each step by [`weighed`](Evictor::weighed), and victims by
-//! [`evicted`](Evictor::evicted).
+//! This is a state machine. The shell calls [`step`](Evictor::step), passes each step's result to
+//! [`weighed`](Evictor::weighed), and reports the deleted victims to [`evicted`](Evictor::evicted).
 
 use std::time::Duration;
 
@@ -16,39 +17,41 @@ use gyre_storage::{PREFIX_END, Sample, SlotSet, Weigh, Weighed};
 
 use crate::time::{MonoMicros, Now};
 
-/// Of so many keys one is evicted, unless there are far too many.
+/// One in this many sampled keys is evicted, or more if the excess is large.
 const SAMPLES: u64 = 5;
-/// A round frees this part of the limit.
+/// A round evicts until the limit divided by this is free.
 const SLACK_PART: u64 = 10;
-/// However near the limit is, no round begins for writes before this part of it was written.
+/// Writes trigger a round only after the limit divided by this has been written, however close the data is to
+/// the limit.
 const WRITTEN_PART_MIN: u64 = 32;
-/// Keys of a step: a few milliseconds of work.
+/// Keys per step: a few milliseconds of work.
 const STEP_KEYS: usize = 4_096;
-/// Without writes a round begins after so many times what the last one took; sooner if that has left too much.
+/// Without writes, the next round starts after this multiple of the last round's duration; sooner if that
+/// round found the limit exceeded.
 const REST: u32 = 200;
 const REST_ABOVE_LIMIT: u32 = 5;
 const REST_MIN: Duration = Duration::from_secs(1);
 
-/// Which keys go first.
+/// The order in which keys are evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Those that were used longest ago.
+    /// Least recently used first.
     Lru,
-    /// Those that were read least often of late.
+    /// Least frequently used first, by recent reads.
     Lfu,
     Random,
-    /// Those that expire next.
+    /// Nearest expiry first.
     Ttl,
 }
 
-/// Which keys may go: the `maxmemory-policy` of Redis.
+/// The eviction policy: Redis's `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// None: writes are refused instead.
+    /// Evict nothing, and reject writes instead.
     #[default]
     NoEviction,
     AllKeys(Order),
-    /// Those that expire. If there are none, writes are refused.
+    /// Evict only keys with an expiry. If there are none, reject writes.
     Volatile(Order),
 }
 
@@ -64,22 +67,22 @@ impl Policy {
         ("volatile-ttl", Policy::Volatile(Order::Ttl)),
     ];
 
-    /// By its name in Redis, in any case.
+    /// Parses the Redis name of a policy, ignoring case.
     pub fn parse(text: &str) -> Option<Policy> {
         Policy::NAMES.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, policy)| policy)
     }
 
-    /// Its name in Redis.
+    /// The policy's name in Redis.
     pub fn name(&self) -> &'static str {
         Policy::NAMES.iter().find(|(_, policy)| policy == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether it must be known which keys are read.
+    /// Whether the policy needs access tracking.
     pub fn goes_by_use(self) -> bool {
         matches!(self, Policy::AllKeys(Order::Lru | Order::Lfu) | Policy::Volatile(Order::Lru | Order::Lfu))
     }
 
-    /// The least goes first; `None` never.
+    /// The eviction rank of a key: the lowest is evicted first, `None` never.
     fn worth(self, sample: &Sample) -> Option<(u16, u64)> {
         let order = match self {
             Policy::NoEviction => return None,
@@ -89,33 +92,33 @@ impl Policy {
         Some(match order {
             Order::Lru => (0, sample.used_at.0),
             Order::Lfu => (sample.reads, sample.used_at.0),
-            // Fibonacci hashing. Not by the name: the same keys would go every time.
+            // Fibonacci hashing of the version. Hashing the key name would evict the same keys every time.
             Order::Random => (0, sample.version.hlc.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             Order::Ttl => (0, sample.expiry?.0),
         })
     }
 }
 
-/// What an operator has stated.
+/// The eviction settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limit {
-    /// What the keys of a node may weigh; 0 is any amount.
+    /// Maximum total size of a node's keys, in bytes; 0 means no limit.
     pub bytes: u64,
     pub policy: Policy,
-    /// Keys of databases from this one on are never evicted: they are not those of clients.
+    /// Number of client databases. Keys in databases from this index up are internal and never evicted.
     pub databases: usize,
-    /// Memory for knowing which keys are read.
+    /// Memory for access tracking, in bytes.
     pub usage_bytes: usize,
 }
 
-/// How it stands.
+/// Eviction statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionStatus {
-    /// What this node's keys weighed when they were weighed last; 0 without a limit.
+    /// Size of this node's keys at the last measurement, in bytes; 0 without a limit.
     pub bytes: u64,
-    /// Keys that this node has evicted since it started, each for all of its replicas.
+    /// Keys that this node has evicted, from all of their replicas, since it started.
     pub evicted: u64,
-    /// What the policy does not let go weighs too much: clients are to add nothing.
+    /// Whether the keys that the policy cannot evict exceed the limit. If so, clients may not add data.
     pub is_overweight: bool,
 }
 
@@ -124,15 +127,15 @@ pub struct EvictionStatus {
 pub struct Evictor {
     limit: Limit,
     round: Option<Round>,
-    /// A step is under way, or its victims are.
+    /// Whether a step, or the deletion of its victims, is in progress.
     is_waiting: bool,
-    /// The position prefix at which sampling goes on.
+    /// The position prefix at which sampling resumes.
     hand: u64,
-    /// How many bytes the store had written when the last round began.
+    /// Total bytes written by the store when the last round started.
     written: u64,
-    /// What that has left, if the other replicas do their share.
+    /// Estimated data size after the last round, assuming that the other replicas evict their share.
     left: u64,
-    /// When the next one begins at the latest; at once, if `None`.
+    /// The latest start of the next round; `None` means immediately.
     due: Option<MonoMicros>,
     status: EvictionStatus,
 }
@@ -140,21 +143,22 @@ pub struct Evictor {
 #[derive(Debug)]
 struct Round {
     begun: MonoMicros,
-    /// The slots that this node leads.
+    /// The slots for which this node is the primary.
     led: SlotSet,
-    /// Where weighing goes on; `None` once the hand moves.
+    /// The prefix at which size accounting resumes; `None` once sampling has started.
     weighing: Option<u64>,
     bytes: u64,
     led_bytes: u64,
     lasting_bytes: u64,
-    /// How many prefixes the hand has passed.
+    /// Number of prefixes that the sampling cursor has passed.
     passed: u64,
-    /// What its victims weigh.
+    /// Total size of this round's victims.
     freed: u64,
 }
 
 impl Evictor {
-    /// The step to take now, if there is one. `written` is as [`gyre_storage::Store::bytes_written`]; `led` answers which slots this node leads.
+    /// Returns the next step, if one is due. `written` is [`gyre_storage::Store::bytes_written`]; `led`
+    /// returns the slots for which this node is the primary.
     pub fn step(
         &mut self,
         now: Now,
@@ -197,8 +201,9 @@ impl Evictor {
         })
     }
 
-    /// The step has come to `page` (`None`: it failed). Answers the keys to evict; if there are any, nothing goes on before they are
-    /// [`evicted`](Evictor::evicted). `limit` is as it is now: nothing is evicted for one that no longer holds.
+    /// Handles the result of a step (`None` if it failed) and returns the keys to evict. If there are any,
+    /// the evictor waits for [`evicted`](Evictor::evicted). `limit` is the current limit: if it changed
+    /// during the round, nothing is evicted.
     pub fn weighed(&mut self, now: MonoMicros, limit: Limit, page: Option<Weighed>) -> Vec<Sample> {
         self.is_waiting = false;
         let (Some(mut round), Some(page), true) = (self.round.take(), page, limit == self.limit) else {
@@ -227,13 +232,14 @@ impl Evictor {
         victims
     }
 
-    /// So many of the victims are gone. The others were written meanwhile, or too few of their replicas are up.
+    /// Records that `keys` of the victims were deleted. The rest were written in the meantime, or have too
+    /// few live replicas.
     pub fn evicted(&mut self, keys: u64) {
         self.is_waiting = false;
         self.status.evicted += keys;
     }
 
-    /// How it stands.
+    /// The current statistics.
     pub fn status(&self) -> EvictionStatus {
         self.status
     }
@@ -252,13 +258,13 @@ impl Evictor {
 }
 
 impl Round {
-    /// How many bytes this node is to free.
+    /// This node's share of the bytes to free.
     fn share(&self, limit: Limit) -> u64 {
         let excess = self.bytes.saturating_sub(limit.bytes - limit.bytes / SLACK_PART);
         if limit.policy == Policy::NoEviction { 0 } else { part(excess, self.led_bytes, self.bytes) }
     }
 
-    /// Those of `samples` that are to go.
+    /// Selects the victims among `samples`.
     fn choose(&mut self, limit: Limit, mut samples: Vec<Sample>) -> Vec<Sample> {
         let (share, sampled) = (self.share(limit), samples.iter().map(|sample| sample.bytes).sum::<u64>());
         samples.retain(|sample| {
@@ -266,14 +272,14 @@ impl Round {
         });
         samples.sort_by_key(|sample| limit.policy.worth(sample));
         let usual = samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES);
-        // Once around the ring must be enough.
+        // Evict enough to reach the share in one pass around the ring.
         let until = share.min(self.freed + usual.max(part(share, sampled, self.led_bytes)));
         samples.retain(|sample| {
             let goes = self.freed < until;
             self.freed += if goes { sample.bytes } else { 0 };
             goes
         });
-        // If a large one must go anyway, small ones may stay.
+        // If a large key is evicted anyway, smaller ones can be spared.
         samples.reverse();
         samples.retain(|sample| {
             let stays = self.freed - sample.bytes >= share;
@@ -284,7 +290,7 @@ impl Round {
     }
 }
 
-/// The part of `amount` that `some` are of `all`.
+/// Returns `amount * some / all` without overflow.
 fn part(amount: u64, some: u64, all: u64) -> u64 {
     u64::try_from(u128::from(amount) * u128::from(some) / u128::from(all.max(1))).unwrap_or(u64::MAX)
 }

@@ -1,41 +1,47 @@
-//! Forming: how fresh nodes become one cluster.
+//! Cluster bootstrap: how fresh nodes form exactly one cluster.
 //!
-//! A node without seeds forms a cluster of one. A node that has a topology on disk belongs to it and never forms.
-//! A fresh node with seeds either is admitted to a cluster that some reachable node belongs to, or forms one together
-//! with the other fresh nodes:
+//! A node without seeds forms a single-node cluster. A node with a persisted topology already belongs to a
+//! cluster and never bootstraps. A fresh node with seeds is either admitted to the cluster of a reachable
+//! node, or bootstraps one together with the other fresh nodes:
 //!
-//! 1. Fresh nodes send each other their [`Status`] all the time. From them each works out its *core*: itself, the
-//!    nodes its seeds lead to, the nodes their seeds lead to, and so on. While anyone in it is not heard, or reports a
-//!    seed that it cannot reach, nothing is formed.
-//! 2. When the core has been complete and unchanged for a while, its lowest id, if all of the core's seeds lead back to
-//!    it, proposes: it asks the core, and all other fresh nodes that it hears, for their [`Promise`].
-//! 3. A node promises itself to one try at a time, and writes the promise to disk before it says so. It gives it up
-//!    only when the proposer says that the try is over ([`Status::ended`]) or has started again, still fresh, under a
-//!    new incarnation; or when it finds a cluster that has formed.
-//! 4. When everyone in the core has promised (and the others have, or had their time), the proposer writes the
-//!    topology to disk. That write is the birth of the cluster. The document then goes to everyone, and to whoever
-//!    later says that it is still fresh.
+//! 1. Fresh nodes periodically exchange their [`Status`]. From the statuses each node computes its *core*,
+//!    the transitive closure of the seed relation: itself, its seeds, their seeds, and so on. No cluster
+//!    forms while any core node is unresponsive or reports an unreachable seed.
+//! 2. Once the core has been complete and stable for a while, its lowest ID proposes, provided that every
+//!    core node's seeds lead back to it. The proposer requests a [`Promise`] from the core and from all other
+//!    fresh nodes that it can reach.
+//! 3. A node promises one attempt at a time, and persists the promise before replying. It is released only
+//!    when the proposer reports that the attempt has ended ([`Status::ended`]), when the proposer restarts,
+//!    still fresh, with a new incarnation, or when the node finds an existing cluster.
+//! 4. When the whole core has promised, and the other nodes have promised or timed out, the proposer persists
+//!    the topology. That write is the commit point that creates the cluster. The proposer then sends the
+//!    topology to all participants, and members send it to any of them that later reports being fresh.
 //!
-//! This is two-phase commit (Gray 1978) whose coordinator forgets its undecided tries when it restarts ("presumed
-//! abort", Mohan and Lindsay 1983). It blocks while the proposer is down between promise and outcome; but the proposer
-//! is a seed of a seed of everyone in the core, and no cluster may form while such a node is unreachable anyway.
+//! This is two-phase commit (Gray 1978) with presumed abort (Mohan and Lindsay 1983): the coordinator forgets
+//! its undecided attempts when it restarts. The protocol blocks while the proposer is down between promise
+//! and outcome. That costs nothing, because the proposer is a transitive seed of every core node, and no
+//! cluster may form while such a node is unreachable anyway.
 //!
-//! # Why there is never a second cluster
-//! The nodes that promised include a set that is closed under "is a seed of". If every two such sets have a node in
-//! common, that node would have had to promise itself to both clusters. They do have one if every two seed lists do, or
-//! if all lists lead to one group of nodes that lead to each other: one list for all, a chain, a circle. Lists may
-//! change when nodes start again, as long as this holds of the old and the new ones together. It is impossible to do
-//! better: two groups of nodes that name only themselves cannot know of each other when one of them starts first. For
-//! the same reason a node whose only seed is itself, and which loses its disk, forms a second cluster unless a member
-//! of the first reaches it in time: name more than one seed.
+//! # Why only one cluster forms
+//! The nodes that promised include a set that is closed under the seed relation. If any two such sets
+//! intersect, a second cluster would need a node to promise both. They intersect if any two seed lists do, or
+//! if all lists lead to one strongly connected group of nodes, as with a shared list, a chain or a cycle.
+//! Seed lists may change across restarts, provided that the condition holds for the old and new lists
+//! together.
 //!
-//! # A node that lost its disk
-//! comes back under its id if the operator has configured that id: a member tells it the document, in which it finds
-//! itself with data that it does not have. It asks for its seat as the incarnation after the seat's
-//! ([`Topology::admit`]) and is told [`Effect::Join`] with the word that it is empty. Under another id it is a new node.
+//! No protocol can do better: if two groups of nodes name only themselves, the group that starts first cannot
+//! know of the other. For the same reason, a node whose only seed is itself forms a second cluster after
+//! losing its disk, unless a member of the first reaches it in time. Configure more than one seed.
 //!
-//! A promise to a proposer that is lost for good, disk and all, binds until the data directory (which holds nothing
-//! else yet) is removed; [`Waiting::Promise`] names the proposer for the log.
+//! # Rejoining after disk loss
+//! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
+//! it the topology, which lists it as owning data that it does not have. The node reclaims its membership
+//! with an incarnation higher than the recorded one ([`Topology::admit`]), and [`Effect::Join`] then reports
+//! that its disk was lost. Under a different ID it is simply a new node.
+//!
+//! If a proposer and its disk are lost permanently, a promise to it stays binding until the operator removes
+//! the promising node's data directory, which holds nothing else yet. [`Waiting::Promise`] names the proposer
+//! for the log.
 
 mod api;
 mod attempt;
@@ -54,14 +60,14 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::{Endpoint, Member, MemberState, Topology};
 
-/// How often statuses and unanswered proposals are sent, in milliseconds.
+/// Interval at which statuses and unanswered proposals are resent, in milliseconds.
 pub const STATUS_MS: u64 = 250;
-/// The shortest time between two statuses, in milliseconds.
+/// Minimum interval between two statuses, in milliseconds.
 const NEWS_MS: u64 = 20;
-/// For how long a node counts as reachable after its last status, in milliseconds.
+/// How long a node counts as reachable after its last status, in milliseconds.
 pub const ALIVE_MS: u64 = 2_000;
 
-/// The machine of a node that does not belong to a cluster yet.
+/// The bootstrap state machine of a node that does not belong to a cluster yet.
 #[derive(Debug)]
 pub struct Forming {
     options: FormingOptions,
@@ -70,27 +76,31 @@ pub struct Forming {
     /// The promise that binds this node.
     promise: Option<Promise>,
     attempt: Option<Attempt>,
-    /// How many tries this incarnation has begun; all but the current one are over.
+    /// Number of attempts that this incarnation has started. All but the current one have ended.
     attempts: u64,
     retry_at: MonoMicros,
-    /// Nodes outside the core that were bound elsewhere: not asked again until then.
+    /// Nodes outside the core that had promised another proposer, each with the time until which it is not
+    /// invited again.
     shunned: BTreeMap<NodeId, MonoMicros>,
     settling: Settling,
     seq: u64,
     status_at: Option<MonoMicros>,
-    /// Whether the last status is out of date.
+    /// Whether the last status sent is out of date.
     has_news: bool,
     is_done: bool,
-    /// The node has lost its disk and has asked for its seat, as the incarnation that its options now name.
+    /// Whether the node has lost its disk and is reclaiming its membership under the incarnation now in
+    /// `options`.
     is_returning: bool,
-    /// Proposes although there is a lower id: rivals for the simulation, since complete views name one proposer.
+    /// Makes this node propose even if it is not the lowest ID. The simulation uses this to create competing
+    /// proposers, since complete views always select a single one.
     #[cfg(test)]
     is_rival: bool,
 }
 
 impl Forming {
-    /// The machine of a node that belongs to no cluster and starts at `now`, with the promise that
-    /// [`Effect::SavePromise`] saved last. It may be done at once: see `effects`.
+    /// Starts bootstrap at `now`. `promise` is the last one persisted by [`Effect::SavePromise`].
+    ///
+    /// Bootstrap may complete immediately, in which case `effects` receives [`Effect::Join`].
     pub fn start(
         mut options: FormingOptions,
         promise: Option<Promise>,
@@ -124,12 +134,12 @@ impl Forming {
         forming
     }
 
-    /// Whether the node belongs to a cluster: [`Effect::Join`] has been given.
+    /// Whether the node belongs to a cluster, that is, [`Effect::Join`] has been emitted.
     pub fn is_done(&self) -> bool {
         self.is_done
     }
 
-    /// Takes one event at `now` and appends what is to be done.
+    /// Handles one event at `now` and appends the resulting effects.
     pub fn step(&mut self, now: MonoMicros, event: Event, effects: &mut Vec<Effect>) {
         if self.is_done {
             return;
@@ -144,7 +154,7 @@ impl Forming {
         self.advance(now, effects);
     }
 
-    /// What the node is waiting for.
+    /// The condition that bootstrap is currently waiting for.
     pub fn waiting(&self, now: MonoMicros) -> Waiting {
         if self.is_done {
             return Waiting::Done;
@@ -211,7 +221,7 @@ impl Forming {
         effects.push(Effect::Send { to, message: FormingMessage::Admit { member } });
     }
 
-    /// A cluster exists. The node takes the seat it has in it.
+    /// Handles the topology of an existing cluster, joining it if it lists this node.
     fn documented(&mut self, now: MonoMicros, from: NodeId, topology: Topology, effects: &mut Vec<Effect>) {
         let (options, id) = (&self.options, self.options.member.id);
         if topology.cluster_name != options.cluster_name {
@@ -234,8 +244,9 @@ impl Forming {
         }
     }
 
-    /// The node has an Active seat in `topology`, and nothing on its disk says so: it has lost its disk. It asks for the
-    /// seat as the next incarnation, and takes it once the document says that it has it.
+    /// Handles disk loss: `topology` lists this node as an owner of data, but the disk has no record of that.
+    /// The node requests readmission under a higher incarnation, and joins once the topology shows that
+    /// incarnation.
     fn returned(&mut self, now: MonoMicros, from: NodeId, topology: Topology, effects: &mut Vec<Effect>) {
         let id = self.options.member.id;
         let known = topology.members.get(&id).map_or(0, |seat| seat.incarnation);
@@ -244,7 +255,7 @@ impl Forming {
             return self.adopt(topology, true, effects);
         }
         if self.is_returning && known > asked {
-            // Another process has taken the seat meanwhile.
+            // Another process has claimed this node ID in the meantime.
             return effects.push(Effect::Refused(Refusal::IdTaken { id }));
         }
         if !self.is_returning {
@@ -255,9 +266,9 @@ impl Forming {
         self.ask_for_admission(from, effects);
     }
 
-    /// The node belongs to the cluster of `topology`, which names it.
+    /// Joins the cluster of `topology`, which must list this node.
     fn adopt(&mut self, mut topology: Topology, is_empty: bool, effects: &mut Vec<Effect>) {
-        // It names this node, so there is an entry to renew.
+        // The topology lists this node, so there is an entry to renew.
         let _ = topology.renew(&self.options.member);
         self.is_done = true;
         self.attempt = None;
@@ -265,7 +276,7 @@ impl Forming {
         effects.push(Effect::Join { topology, incarnation, has_lost_its_disk: is_empty });
     }
 
-    /// Does whatever is due at `now`.
+    /// Performs the work that is due at `now`.
     fn advance(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         if self.is_done {
             return;
@@ -282,7 +293,7 @@ impl Forming {
         self.announce(now, effects);
     }
 
-    /// Sends the status to everyone, and asks for links to those who are not heard.
+    /// Broadcasts this node's status, and requests connections to all known fresh nodes.
     fn announce(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let pause_ms = if self.has_news { NEWS_MS } else { STATUS_MS };
         if self.status_at.is_some_and(|at| now.micros_since(at) < pause_ms * 1_000) {
@@ -332,7 +343,7 @@ impl Forming {
         self.view.core(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }
 
-    /// The fresh nodes outside the core that are to be asked too.
+    /// The fresh nodes outside the core that are also invited to the new cluster.
     fn guests(&self, now: MonoMicros, core: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.view
             .all_alive(now)

@@ -1,57 +1,59 @@
-//! Frames: how messages travel on a peer link.
+//! Message framing on peer connections.
 //!
 //! ```text
-//! length of what follows the head: u32 | kind: u8 | flags: u8 | sender's hybrid clock: u64 | payload
+//! length after the header: u32 | kind: u8 | flags: u8 | sender's hybrid clock: u64 | payload
 //! ```
-//! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] is one frame and is read in place. A larger
-//! one is cut into chunks, each a frame with the flag `CHUNK` whose payload begins with
+//! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] is a single frame and is read in
+//! place. A larger message is split into chunks, each a frame with the `CHUNK` flag whose payload begins with
 //!
 //! ```text
 //! stream: u32 | [total message bytes: u64, in the first chunk only]
 //! ```
-//! Chunks of several messages and whole frames may interleave, so that a 512 MB value does not hold up the link. The
-//! receiver bounds how many messages are open at once and how many bytes they may announce beside the longest; the sender
-//! keeps to the same bounds ([`FrameWriter::begin`]), so that only a broken or hostile peer meets them.
+//! Chunks of several messages may interleave with each other and with whole frames, so that a 512 MB value
+//! causes no head-of-line blocking. The receiver limits the number of open chunked messages, and their total
+//! announced size excluding the largest. The sender observes the same limits ([`FrameWriter::begin`]), so
+//! only a faulty or hostile peer exceeds them.
 //!
-//! What the kinds mean is the business of the messages themselves; here they are only carried.
+//! This module does not interpret `kind`.
 
 use std::borrow::Cow;
 
 use gyre_storage::Hlc;
 
-/// The bytes before a frame's payload.
+/// Size of a frame header.
 pub const FRAME_HEAD_BYTES: usize = 14;
-/// The most payload bytes of one frame; longer messages are cut into chunks.
+/// Maximum payload size of one frame. Larger messages are split into chunks.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// The most bytes of one message: no request of a client is longer.
+/// Maximum size of one message. No client request is larger.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
-/// The most chunked messages open at once on one link, in one direction.
+/// Maximum number of open chunked messages per link and direction.
 pub const CHUNK_STREAMS_MAX: usize = 4;
-/// The most bytes that the chunked messages open on one link may have together beside the longest, in one direction.
+/// Maximum total size of the open chunked messages, excluding the largest, per link and direction.
 pub const BESIDE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Once this part of a chunked message has arrived there is room made for all of it: to move it later would hold it twice.
+/// Once `1 / ARRIVED_PART` of a chunked message has arrived, its full size is allocated. A later reallocation
+/// would briefly hold two copies.
 const ARRIVED_PART: usize = 8;
 
 const CHUNK: u8 = 1;
 const FIRST: u8 = 2;
 const LAST: u8 = 4;
-/// `stream` and `total` at the head of a first chunk.
+/// Size of the `stream` and `total` fields of a first chunk.
 const CHUNK_HEAD_BYTES: usize = 12;
 
-/// The bounds of one direction of a link. Both ends must use the same.
+/// The limits for one direction of a link. Both ends must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameLimits {
-    /// The most bytes of one message.
+    /// Maximum size of one message.
     pub message_bytes_max: usize,
-    /// The most chunked messages open at once.
+    /// Maximum number of open chunked messages.
     pub streams_max: usize,
-    /// The most bytes they may have together beside the longest of them.
+    /// Maximum total size of the open chunked messages, excluding the largest.
     pub beside_bytes_max: usize,
 }
 
 impl FrameLimits {
-    /// Whether a message of `total` bytes may be opened beside those of `open` bytes.
+    /// Whether a message of `total` bytes may be opened, given the sizes of the `open` messages.
     fn allow(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
         let longest = open.clone().max().unwrap_or(0).max(total);
         let all = open.clone().sum::<usize>() + total;
@@ -69,44 +71,44 @@ impl Default for FrameLimits {
     }
 }
 
-/// Why bytes are not a stream of frames. The link is to be closed.
+/// A framing violation. The caller must close the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A frame longer than any sender makes.
+    /// A frame exceeds [`FRAME_BYTES_MAX`].
     #[error("a frame of {bytes} bytes is longer than {FRAME_BYTES_MAX}")]
     FrameTooLong {
         /// The payload's announced length.
         bytes: usize,
     },
-    /// A message longer than the link allows.
+    /// A message exceeds the link's size limit.
     #[error("a message of {bytes} bytes is longer than {allowed}")]
     MessageTooLong {
         bytes: u64,
-        /// The most that is allowed.
+        /// The limit, in bytes.
         allowed: usize,
     },
-    /// More chunked messages, or bytes in them, than the link allows.
+    /// The open chunked messages exceed the link's limit on their number or total size.
     #[error("the peer has too many or too large messages open at once")]
     TooMuchOpen,
-    /// Flags or chunks that no sender makes.
+    /// Invalid flags or an invalid chunk.
     #[error("malformed frame: {what}")]
     Malformed {
-        /// What is wrong.
+        /// A description of the violation.
         what: &'static str,
     },
 }
 
-/// Writes frames into an outbox, and keeps count of the chunked messages that are open.
+/// Writes frames to an output buffer, and tracks the open chunked messages.
 #[derive(Debug, Default)]
 pub struct FrameWriter {
     limits: FrameLimits,
     next_stream: u32,
-    /// The lengths of the chunked messages that are open.
+    /// The sizes of the open chunked messages.
     open: Vec<usize>,
 }
 
-/// A long message on its way, to be written chunk by chunk with [`FrameWriter::write_chunk`]. What is long of it may be shared
-/// with other links.
+/// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. Its body may be
+/// shared with other links.
 #[derive(Debug)]
 pub struct LongMessage<B> {
     kind: u8,
@@ -117,29 +119,30 @@ pub struct LongMessage<B> {
 }
 
 impl<B: AsRef<[u8]>> LongMessage<B> {
-    /// How many bytes the message has.
+    /// The message size, in bytes.
     pub fn total(&self) -> usize {
         self.head.len() + self.body.as_ref().len()
     }
 
-    /// How many bytes of the message are still to be written.
+    /// The number of bytes not yet written.
     pub fn remaining(&self) -> usize {
         self.total() - self.sent
     }
 
-    /// The payload's head, as it was given to [`FrameWriter::begin`].
+    /// The `head` that was passed to [`FrameWriter::begin`].
     pub fn head(&self) -> &[u8] {
         &self.head
     }
 }
 
 impl FrameWriter {
-    /// A writer for a link of `limits`.
+    /// Creates a writer for a link with `limits`.
     pub fn new(limits: FrameLimits) -> FrameWriter {
         FrameWriter { limits, ..FrameWriter::default() }
     }
 
-    /// Appends a message whose payload, which must not be [long](FrameWriter::is_long), is `parts` one after the other.
+    /// Appends a single-frame message whose payload is the concatenation of `parts`. It must not [need
+    /// chunks](FrameWriter::is_long).
     pub fn message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert!(!FrameWriter::is_long(total), "a long message goes in chunks");
@@ -153,18 +156,19 @@ impl FrameWriter {
         total > FRAME_BYTES_MAX
     }
 
-    /// Whether the link takes a message of `total` bytes at all.
+    /// Whether a message of `total` bytes is within the link's size limit.
     pub fn takes(&self, total: usize) -> bool {
         total <= self.limits.message_bytes_max
     }
 
-    /// Whether a chunked message of `total` bytes may be [begun](FrameWriter::begin) now. If not: when another one has been
-    /// written.
+    /// Whether a chunked message of `total` bytes may [begin](FrameWriter::begin) now. If not, retry after
+    /// another message has finished.
     pub fn has_room_for(&self, total: usize) -> bool {
         self.limits.allow(self.open.iter().copied(), total)
     }
 
-    /// Opens a chunked message of payload `head`, then `body`, to be written piece by piece between other frames.
+    /// Opens a chunked message whose payload is `head` followed by `body`. Its chunks may be interleaved with
+    /// other frames.
     pub fn begin<B: AsRef<[u8]>>(&mut self, kind: u8, head: Vec<u8>, body: B) -> LongMessage<B> {
         self.next_stream = self.next_stream.wrapping_add(1);
         let message = LongMessage { kind, stream: self.next_stream, head, body, sent: 0 };
@@ -172,7 +176,7 @@ impl FrameWriter {
         message
     }
 
-    /// Appends the next chunk of `message`. Answers whether it was the last.
+    /// Appends the next chunk of `message`. Returns whether it was the last.
     pub fn write_chunk<B: AsRef<[u8]>>(
         &mut self,
         message: &mut LongMessage<B>,
@@ -195,7 +199,7 @@ impl FrameWriter {
     }
 }
 
-/// Appends a frame's head.
+/// Appends a frame header.
 fn head(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
     // A payload is at most FRAME_BYTES_MAX.
     let length = u32::try_from(payload).unwrap_or(u32::MAX);
@@ -204,8 +208,8 @@ fn head(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
     outbox.extend_from_slice(&hlc.0.to_le_bytes());
 }
 
-/// Appends the head of the chunk that begins at byte `sent` of a message of `total` bytes. Answers how many bytes of
-/// the message the chunk takes.
+/// Appends the header of the chunk at offset `sent` in a message of `total` bytes. Returns the number of
+/// message bytes that the chunk carries.
 fn chunk_head(kind: u8, hlc: Hlc, stream: u32, sent: usize, total: usize, outbox: &mut Vec<u8>) -> usize {
     let room = (total - sent).min(FRAME_BYTES_MAX - CHUNK_HEAD_BYTES);
     let first = if sent == 0 { FIRST } else { 0 };
@@ -220,29 +224,29 @@ fn chunk_head(kind: u8, hlc: Hlc, stream: u32, sent: usize, total: usize, outbox
     room
 }
 
-/// A message as it arrived.
+/// A received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Incoming<'a> {
     pub kind: u8,
     /// The sender's clock when it wrote the (last) frame.
     pub hlc: Hlc,
-    /// The payload: a slice of the read buffer, or the chunks of a long message put together.
+    /// The payload: a slice of the read buffer, or the reassembled chunks of a large message.
     pub payload: Cow<'a, [u8]>,
 }
 
-/// What [`Reassembler::next`] found.
+/// The result of [`Reassembler::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reassembled<'a> {
-    /// How many bytes of the input are done with, whether or not they made a message.
+    /// Number of input bytes consumed, whether or not they completed a message.
     pub consumed: usize,
     /// The message, or `None` if the bytes after `consumed` are an unfinished frame.
     pub message: Option<Incoming<'a>>,
-    /// Without a message: how many bytes the unfinished frame needs after `consumed`, as far as is known.
-    /// At most [`FRAME_HEAD_BYTES`] + [`FRAME_BYTES_MAX`]. With a message: 0.
+    /// A lower bound on the size of the unfinished frame that starts at `consumed`, at most
+    /// [`FRAME_HEAD_BYTES`] + [`FRAME_BYTES_MAX`]. Zero if there is a message.
     pub needed: usize,
 }
 
-/// Reads frames out of a read buffer: whole ones in place, chunked ones into a buffer of their own.
+/// Decodes messages from a read buffer: single frames in place, and chunked messages into their own buffers.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     limits: FrameLimits,
@@ -258,15 +262,15 @@ struct OpenMessage {
 }
 
 impl Reassembler {
-    /// A reassembler for a link of `limits`.
+    /// Creates a reassembler for a link with `limits`.
     pub fn new(limits: FrameLimits) -> Reassembler {
         Reassembler { limits, open: Vec::new() }
     }
 
-    /// Finds the next message in `input`, which begins where the last step's `consumed` ended.
+    /// Decodes the next message in `input`, which must start after the bytes that the previous call consumed.
     ///
     /// # Errors
-    /// [`FrameError`] on bytes that no sender makes; the link is then of no more use.
+    /// [`FrameError`] on invalid input. The link is then unusable.
     pub fn next<'a>(&mut self, input: &'a [u8]) -> Result<Reassembled<'a>, FrameError> {
         let mut consumed = 0;
         loop {
@@ -282,7 +286,7 @@ impl Reassembler {
         }
     }
 
-    /// What has arrived of the payloads of unfinished messages.
+    /// The partial payloads of the open chunked messages.
     pub fn unfinished(&self) -> impl Iterator<Item = &[u8]> {
         self.open.iter().map(|open| open.bytes.as_slice())
     }
@@ -339,7 +343,8 @@ impl Reassembler {
 }
 
 impl OpenMessage {
-    /// Adds a chunk's bytes. Memory follows what has arrived, not what was announced.
+    /// Appends a chunk's bytes. The allocation is proportional to the bytes received, not to the announced
+    /// size.
     fn extend(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
         let length = self.bytes.len() + bytes.len();
         if kind != self.kind || bytes.is_empty() || length > self.total {
@@ -355,7 +360,7 @@ impl OpenMessage {
     }
 }
 
-/// A whole frame in the read buffer.
+/// A complete frame in the read buffer.
 struct Frame<'a> {
     kind: u8,
     flags: u8,
@@ -364,7 +369,7 @@ struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Reads the frame at the start of `input`, or how many bytes it needs to be whole.
+    /// Parses the frame at the start of `input`. If it is incomplete, returns the size that it needs.
     fn read(input: &'a [u8]) -> Result<Result<Frame<'a>, usize>, FrameError> {
         let Some((head, rest)) = input.split_first_chunk::<FRAME_HEAD_BYTES>() else {
             return Ok(Err(FRAME_HEAD_BYTES));

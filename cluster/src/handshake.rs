@@ -1,31 +1,37 @@
-//! The handshake of a peer link: both sides prove that they know the cluster secret before anything else is said.
+//! The peer handshake: before any other traffic, both sides prove that they know the cluster secret.
 //!
 //! ```text
-//! dialler  → acceptor   HELLO      who I am, which protocol versions I speak, a nonce
-//! dialler  ← acceptor   CHALLENGE  the version chosen, the latest start of you that I know, who I am, a nonce
-//! dialler  → acceptor   PROOF      the latest start of you that I know, HMAC-SHA256(secret, label ‖ 1 ‖ all of that)
-//! dialler  ← acceptor   WELCOME    HMAC-SHA256(secret, label ‖ 2 ‖ all of that)     or TAKEN (the same with 3) or REFUSED
+//! dialer → acceptor   HELLO      identity, supported protocol versions, nonce
+//! dialer ← acceptor   CHALLENGE  chosen version, dialer's latest known incarnation, identity, nonce
+//! dialer → acceptor   PROOF      acceptor's latest known incarnation,
+//!                                HMAC-SHA256(secret, label ‖ 1 ‖ transcript)
+//! dialer ← acceptor   WELCOME    HMAC-SHA256(secret, label ‖ 2 ‖ transcript)
+//!                     or TAKEN (the same with 3), or REFUSED
 //! ```
-//! Mutual challenge and response as in ISO/IEC 9798-4 (three-pass mutual authentication with a keyed check value):
-//! each proof covers the role, so that it cannot be reflected, and everything both sides said, so that neither nonces,
-//! ids, names nor version range can be altered on the way. The dialler proves first: whoever only reaches the port
-//! gets nothing to guess the secret from. Proofs are compared in constant time (the `hmac` crate). Without a secret
-//! the proof is over the empty key, and proves nothing; servers then listen on loopback only, or go by certificates.
+//! This is mutual challenge-response authentication as in ISO/IEC 9798-4 (three passes with a keyed check
+//! value). Each proof covers the sender's role, which prevents reflection, and the whole transcript, so that
+//! nonces, IDs, names and version ranges cannot be altered in transit. The dialer proves first, so an
+//! attacker that merely connects to the port gets no material for guessing the secret. Proofs are compared in
+//! constant time (by the `hmac` crate). Without a secret, the proof uses the empty key and proves nothing.
+//! Servers then listen on loopback only, or rely on certificates.
 //!
-//! The handshake authenticates the ends of the connection; it does not encrypt it. TLS is to go underneath.
+//! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
+//! TLS.
 //!
-//! **While the secret changes** an acceptor may [take a second one](Handshake::taking_also), and answers by the one that was proven.
+//! **Secret rotation.** An acceptor may [accept a second secret](Handshake::taking_also), and replies with
+//! the one that the dialer proved.
 //!
-//! **One process of each node.** Two processes run under one id when a data directory was copied. Whoever has proven to be
-//! another one than the process that the acceptor knows to be alive is told TAKEN, and ends. If the two meet each other, the
-//! one that was started later ends.
+//! **Identity fencing.** If a data directory is copied, two processes run under one node ID. If an
+//! authenticated dialer is not the process that the acceptor knows to be alive under that ID, it receives
+//! TAKEN and exits. If the two processes connect to each other, the one that started later exits.
 //!
-//! **What a node may have forgotten.** Each side also tells the other the latest [start](crate::starts) of it that it has
-//! heard of. Who does not know it runs on an older copy of its data directory, and learns that before anything is asked.
+//! **Stale data directories.** Each side also sends the latest [start](crate::starts) that it knows of the
+//! other. A node that does not recognize that start is running on an older copy of its data directory, and
+//! finds out before it receives any request.
 //!
-//! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, at most [`HANDSHAKE_BYTES_MAX`] in all, little-
-//! endian. What follows the last message on the connection are [frames](crate::frame). The line feed has a port for clients,
-//! ours or that of a Redis server, answer at once with an error.
+//! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
+//! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
+//! The line feed makes a Gyre or Redis client port reply with an error immediately.
 
 use std::fmt;
 
@@ -36,11 +42,11 @@ use crate::node::NodeId;
 use crate::topology::CLUSTER_NAME_BYTES_MAX;
 use crate::wire::{Malformed, Reader, put_text};
 
-/// The oldest protocol version that this build speaks.
+/// The oldest protocol version that this build supports.
 pub const PROTOCOL_VERSION_MIN: u16 = 2;
-/// The newest protocol version that this build speaks.
+/// The newest protocol version that this build supports.
 pub const PROTOCOL_VERSION_MAX: u16 = 2;
-/// The most bytes of one message of the handshake.
+/// Maximum size of one handshake message.
 pub const HANDSHAKE_BYTES_MAX: usize = 1_024;
 
 const MAGIC: [u8; 5] = *b"GYRE\n";
@@ -51,14 +57,14 @@ const PROOF: u8 = 3;
 const WELCOME: u8 = 4;
 const REFUSED: u8 = 5;
 const TAKEN: u8 = 6;
-/// What an error reply to a client begins with.
+/// The first byte of a RESP error reply.
 const ERROR_REPLY: u8 = b'-';
 const PROOF_LABEL: &[u8] = b"gyre peer handshake, proof 1";
 
 /// Random bytes, never used twice.
 pub type Nonce = [u8; 32];
 
-/// The cluster secret. Its bytes never show in logs.
+/// The cluster secret. Its bytes never appear in logs.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(pub Vec<u8>);
 
@@ -68,43 +74,45 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// What a node says of itself to every peer.
+/// The identity that a node presents to every peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The name of the cluster it was configured for, at most [`CLUSTER_NAME_BYTES_MAX`].
+    /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] long.
     pub cluster_name: String,
-    /// The cluster it belongs to; 0 while it is fresh.
+    /// The ID of the node's cluster, or 0 while the node is fresh.
     pub cluster_id: u128,
     pub node: NodeId,
     pub incarnation: u64,
-    /// Random, drawn when the process started: tells a node that dials itself from two nodes of one id.
+    /// A random number chosen at process start. It distinguishes a self-connection from two processes with
+    /// the same node ID.
     pub instance: u128,
-    /// How long ago the process started, in milliseconds.
+    /// The process's uptime, in milliseconds.
     pub age_ms: u64,
-    /// The oldest and newest protocol versions it speaks.
+    /// The oldest and newest supported protocol versions.
     pub versions: (u16, u16),
 }
 
-/// The other end of a link, proven to know the secret.
+/// The authenticated remote end of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub identity: Identity,
-    /// Which of its workers holds the link: 0 has the control plane, the others serve clients.
+    /// The peer's worker that owns the link. Worker 0 is the control plane, and the others serve clients.
     pub worker: u16,
-    /// The protocol version to speak.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// The latest incarnation of this node that the peer has heard of; 0 if none.
+    /// This node's latest incarnation known to the peer, or 0 if none.
     pub knows: u64,
 }
 
-/// The worker to which a link goes that `worker` of another node has made, where there are so many `workers` for clients. Both
-/// links between partners lead to the same two, so that what one asks and what it answers go together; and what the control
-/// planes say waits behind no request.
+/// The local worker that takes a link opened by a peer's `worker`, on a node with `workers` client workers.
+///
+/// The links in both directions join the same pair of workers, so that a worker's requests and replies travel
+/// together. Control planes pair with each other, so their messages never queue behind client requests.
 pub fn partner(worker: u16, workers: u16) -> u16 {
     worker.checked_sub(1).map_or(0, |number| 1 + number % workers.max(1))
 }
 
-/// Why a link does not come about.
+/// Why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
     /// The secrets differ, or only one side has one.
@@ -112,53 +120,54 @@ pub enum HandshakeError {
         "the peer does not know our cluster secret: cluster-secret, or without it requirepass, must be the same on all nodes"
     )]
     WrongSecret,
-    /// The peer was configured for a cluster of another name.
+    /// The peer is configured with a different cluster name.
     #[error("the peer belongs to the cluster named {theirs:?}, this node to {ours:?}")]
     OtherClusterName {
         /// This node's cluster name.
         ours: String,
         theirs: String,
     },
-    /// The peer belongs to another cluster that happens to have the same name.
+    /// The peer belongs to a different cluster with the same name.
     #[error("the peer belongs to cluster {theirs:032x}, this node to {ours:032x}")]
     OtherClusterId {
-        /// This node's cluster.
+        /// This node's cluster ID.
         ours: u128,
         theirs: u128,
     },
-    /// No protocol version is spoken by both.
+    /// The two sides have no protocol version in common.
     #[error("the peer speaks protocol versions {}–{}, this node {}–{}; to move data between such versions, use `gyre export` and `gyre import`", theirs.0, theirs.1, ours.0, ours.1)]
     UnsupportedVersion {
         /// This node's oldest and newest version.
         ours: (u16, u16),
         theirs: (u16, u16),
     },
-    /// The node has dialled itself, as it does when the seeds name it.
+    /// The node has connected to itself, which happens when it is one of its own seeds.
     #[error("the peer is this node itself")]
     SelfConnection,
-    /// Another process of this node belongs to the cluster, or was there before: this one must end.
+    /// Another process with this node ID is already in the cluster or started earlier. This process must
+    /// exit.
     #[error(
         "another process runs as node {id}, and was there before this one: this data directory is a copy of its. To try a \
          backup, start it with --new-cluster; it is a cluster of its own then"
     )]
     Taken {
-        /// The id of both.
+        /// The shared node ID.
         id: NodeId,
     },
-    /// The other end is a later process of this very node. It is told to end.
+    /// The remote end is a later process with this node's ID. It has been told to exit.
     #[error(
         "a second process of this node, {id}, is told to end: its data directory is a copy of this one's"
     )]
     Twin {
-        /// The id of both.
+        /// The shared node ID.
         id: NodeId,
     },
-    /// The other end answers clients.
+    /// The remote end is a client port.
     #[error(
         "that is a port for clients; peers have one of their own, 10000 higher unless `peer-port` is set"
     )]
     ClientPort,
-    /// The bytes are no handshake, or out of turn.
+    /// The input is not a handshake message, or is out of sequence.
     #[error("the other end does not speak Gyre's peer protocol")]
     Malformed,
 }
@@ -169,18 +178,18 @@ impl From<Malformed> for HandshakeError {
     }
 }
 
-/// What [`Handshake::receive`] made of the input.
+/// The result of [`Handshake::receive`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// How many bytes of the input are done with.
+    /// Number of input bytes consumed.
     pub consumed: usize,
-    /// The peer, once both proofs are made. The bytes after `consumed` are then frames.
+    /// The peer, once it is authenticated. The bytes after `consumed` are then frames.
     pub peer: Option<Peer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// On a node with so many workers for clients.
+    /// The acceptor's initial state. `workers` is its number of client workers.
     AwaitsHello {
         workers: u16,
     },
@@ -190,26 +199,28 @@ enum State {
     Over,
 }
 
-/// One side of one handshake. Feed it what arrives; send what it appends to `out`, also when it fails. The side that was
-/// dialled has the last word: once it has the peer, it either [welcomes](Handshake::welcome) it or [turns it
-/// away](Handshake::turn_away).
+/// The state machine of one side of a handshake.
+///
+/// Feed it the received bytes, and send whatever it appends to `out`, even after an error. The acceptor sends
+/// the final message: once the peer is authenticated, the caller must either [accept](Handshake::welcome) or
+/// [reject](Handshake::turn_away) it.
 #[derive(Debug)]
 pub struct Handshake {
     own: Introduction,
     secret: Secret,
-    /// What a dialler may prove instead.
+    /// A second secret that a dialer may prove instead.
     also: Option<Secret>,
     state: State,
     /// The payloads of HELLO and CHALLENGE, which the proofs cover.
     hello: Vec<u8>,
     challenge: Vec<u8>,
-    /// The latest incarnation of the acceptor that the dialler has heard of, as its PROOF says.
+    /// The acceptor's latest incarnation known to the dialer, as sent in PROOF.
     dialler_knows: u64,
     peer: Option<Peer>,
 }
 
 impl Handshake {
-    /// Begins the handshake of a connection this node has opened. `nonce` is fresh random bytes.
+    /// Starts the handshake of an outgoing connection. `nonce` must be fresh random bytes.
     #[must_use]
     pub fn dial(own: &Identity, worker: u16, secret: &Secret, nonce: Nonce, out: &mut Vec<u8>) -> Handshake {
         let mut handshake = Handshake::new(own, worker, secret, nonce, State::AwaitsChallenge);
@@ -218,13 +229,13 @@ impl Handshake {
         handshake
     }
 
-    /// Begins the handshake of a connection this node has accepted, which goes to the [partner](partner) of whoever dials
-    /// among its `workers` for clients. `nonce` is fresh random bytes.
+    /// Starts the handshake of an incoming connection, which is assigned to the dialer's [partner](partner)
+    /// among this node's `workers` client workers. `nonce` must be fresh random bytes.
     pub fn accept(own: &Identity, workers: u16, secret: &Secret, nonce: Nonce) -> Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitsHello { workers })
     }
 
-    /// Lets the dialler prove `other` in place of the secret. An empty one is none.
+    /// Also accepts a proof of the secret `other`, unless it is empty.
     #[must_use]
     pub fn taking_also(self, other: Secret) -> Handshake {
         Handshake { also: (!other.0.is_empty()).then_some(other), ..self }
@@ -236,11 +247,11 @@ impl Handshake {
         Handshake { own, secret, also: None, state, hello, challenge, dialler_knows: 0, peer: None }
     }
 
-    /// Takes what has arrived, beginning where the last call's `consumed` ended, and appends answers to `out`. `heard`
-    /// tells the latest incarnation of a node that this one has heard of, 0 if none.
+    /// Processes `input`, which must start after the bytes that the previous call consumed, and appends
+    /// replies to `out`. `heard` returns the latest known incarnation of a node, or 0 if none.
     ///
     /// # Errors
-    /// [`HandshakeError`]: send what is in `out` and close. Every later call fails too.
+    /// [`HandshakeError`]: send the contents of `out` and close the connection. Every later call also fails.
     pub fn receive(
         &mut self,
         input: &[u8],
@@ -262,23 +273,24 @@ impl Handshake {
         Ok(Progress { consumed, peer: None })
     }
 
-    /// Who the other side says to be, once it has said so. Proven only when the handshake is complete.
+    /// The node ID that the remote end claims, once received. It is unauthenticated until the handshake
+    /// completes.
     pub fn met(&self) -> Option<NodeId> {
         self.peer.as_ref().map(|peer| peer.identity.node)
     }
 
-    /// Takes the peer in that has dialled this node: the last word of a handshake. Appends it to `out`.
+    /// Accepts the dialer by appending the final message, WELCOME, to `out`.
     pub fn welcome(&self, out: &mut Vec<u8>) {
         put_message(WELCOME, &self.proof(Role::Acceptor).finalize().into_bytes(), out);
     }
 
-    /// Tells the peer that has dialled this node to end, since another process of its id lives: the last word of a
-    /// handshake. Appends it to `out`.
+    /// Rejects the dialer by appending the final message, TAKEN, to `out`. The dialer must exit, because
+    /// another process with its ID is alive.
     pub fn turn_away(&self, out: &mut Vec<u8>) {
         put_message(TAKEN, &self.proof(Role::Refuser).finalize().into_bytes(), out);
     }
 
-    /// Answers whether the handshake is complete.
+    /// Handles one message. Returns whether the handshake is complete.
     fn message(
         &mut self,
         kind: u8,
@@ -304,7 +316,8 @@ impl Handshake {
         }
     }
 
-    /// The acceptor introduces itself whether or not it likes the dialler, who so finds out the reason by itself.
+    /// Handles HELLO. The acceptor sends its identity even to an incompatible dialer, so that the dialer can
+    /// diagnose the mismatch itself.
     fn hello(
         &mut self,
         workers: u16,
@@ -322,7 +335,7 @@ impl Handshake {
         self.challenge.extend_from_slice(&heard(theirs.identity.node).to_le_bytes());
         self.own.encode(&mut self.challenge);
         put_message(CHALLENGE, &self.challenge, out);
-        // What it knows comes with its proof.
+        // The incarnation known to the dialer arrives with its proof.
         self.meet(theirs, version, 0)?;
         self.state = State::AwaitsProof;
         Ok(false)
@@ -352,7 +365,8 @@ impl Handshake {
         Ok(false)
     }
 
-    /// The dialler has proven who it is, or not. Of two processes of one node the one that was started later ends.
+    /// Verifies the dialer's proof. If both processes have the same node ID, the one that started later must
+    /// exit.
     fn proven(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<bool, HandshakeError> {
         let (knows, proof) = payload.split_first_chunk::<8>().ok_or(HandshakeError::Malformed)?;
         self.dialler_knows = u64::from_le_bytes(*knows);
@@ -382,7 +396,7 @@ impl Handshake {
         Err(HandshakeError::Twin { id })
     }
 
-    /// Checks whether the other side may be a peer of this node at all.
+    /// Checks that the remote end is a compatible peer, and records its identity.
     fn meet(&mut self, theirs: Introduction, version: Option<u16>, knows: u64) -> Result<(), HandshakeError> {
         let (ours, worker) = (&self.own.identity, theirs.worker);
         let theirs = theirs.identity;
@@ -422,12 +436,12 @@ impl Handshake {
     }
 }
 
-/// Who makes a proof.
+/// The role of a proof's sender.
 #[derive(Clone, Copy)]
 enum Role {
     Dialler = 1,
     Acceptor = 2,
-    /// The acceptor that turns the dialler away.
+    /// An acceptor that rejects the dialer with TAKEN.
     Refuser = 3,
 }
 
@@ -437,7 +451,7 @@ fn common_version(ours: (u16, u16), theirs: (u16, u16)) -> Option<u16> {
     (newest >= ours.0 && newest >= theirs.0).then_some(newest)
 }
 
-/// What each side says first.
+/// The identity and nonce that each side sends first.
 #[derive(Debug)]
 struct Introduction {
     identity: Identity,
@@ -484,8 +498,8 @@ fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(payload);
 }
 
-/// The message at the start of `input`, or `None` while it is unfinished. Foreign bytes are refused from the first
-/// one on, before they can pretend to be a long message.
+/// The message at the start of `input`, or `None` if it is incomplete. Foreign traffic is rejected at the
+/// first mismatching byte, before it can be mistaken for a long message.
 fn read_message(input: &[u8]) -> Result<Option<(u8, &[u8])>, HandshakeError> {
     if input.first() == Some(&ERROR_REPLY) {
         return Err(HandshakeError::ClientPort);

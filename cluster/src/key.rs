@@ -1,11 +1,11 @@
-//! Keys that outlive the buffer they arrived in.
+//! Owned keys, which outlive the buffer that they arrived in.
 
 use gyre_storage::{Extent, KeyRef};
 
-/// Keys up to this length are kept without an allocation.
+/// Keys up to this length are stored inline, without an allocation.
 const INLINE_BYTES: usize = 62;
 
-/// A key that outlives the buffer it came in, and how much of it is wanted.
+/// An owned key with its projection: the part of its record that is requested.
 #[derive(Clone, Debug)]
 pub struct KeyBuf {
     db: u8,
@@ -51,7 +51,7 @@ impl KeyBuf {
         KeyBuf { db: key.db, position: key.position, bytes, extent }
     }
 
-    /// So much of the key is wanted from now on: what is at `places`, or all.
+    /// Sets the projection to the element IDs in `places`, or to the whole record for `None`.
     pub(crate) fn narrow(&mut self, places: Option<Vec<u8>>) {
         self.extent = places.map_or(ExtentBuf::Whole, |places| ExtentBuf::Places(places.into()));
     }

@@ -1,17 +1,17 @@
-//! How long peers take to answer, for deciding when another one should be asked.
+//! Peer latency estimation, which determines when to send a speculative retry.
 
 use histogram::{Config, Histogram};
 
-/// Four buckets for each doubling, up to 2^32 microseconds.
+/// Four buckets per power of two, up to 2^32 microseconds.
 const SHAPE: Config = match Config::new(2, 32) {
     Ok(shape) => shape,
     Err(_) => panic!("the greatest value must be above the number of buckets for each doubling"),
 };
-/// After so many samples all counts are halved: the estimate is of about the last two of these.
+/// Sample count at which all buckets are halved. The estimate covers roughly the last two windows.
 const WINDOW: u64 = 4_096;
-/// Fewer samples than this say nothing about a 99th percentile.
+/// Minimum number of samples for a meaningful 99th percentile.
 const SAMPLES_MIN: u64 = 100;
-/// The estimate is made anew every so many samples.
+/// Number of samples between recomputations of the estimate.
 const REFRESH: u64 = 64;
 
 /// A decaying histogram of latencies: counts are halved every 4,096 samples, so that the estimate follows the last few
@@ -20,7 +20,7 @@ const REFRESH: u64 = 64;
 pub struct Latency {
     recent: Histogram,
     total: u64,
-    /// The estimate as of the last multiple of [`REFRESH`] samples: it is asked for with every read.
+    /// The estimate as of the last multiple of [`REFRESH`] samples. Cached because every read uses it.
     p99: Option<u64>,
 }
 
@@ -31,7 +31,7 @@ impl Default for Latency {
 }
 
 impl Latency {
-    /// Takes in that an answer took `micros` microseconds.
+    /// Records a reply that took `micros` microseconds.
     pub fn record(&mut self, micros: u64) {
         self.recent.increment(micros.min(u64::from(u32::MAX))).expect("the histogram holds all of u32");
         self.total += 1;
@@ -45,8 +45,8 @@ impl Latency {
         }
     }
 
-    /// What 99 of 100 answers took at most, in microseconds, rounded up to the end of its bucket. `None` before
-    /// there are enough samples.
+    /// The 99th percentile latency in microseconds, rounded up to the end of its bucket. `None` until there
+    /// are enough samples.
     pub fn p99(&self) -> Option<u64> {
         self.p99
     }

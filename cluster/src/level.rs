@@ -1,12 +1,12 @@
-//! Consistency levels, and counting answers against them.
+//! Consistency levels and quorum tracking.
 
 use crate::ring::bit;
 use crate::topology::REPLICATION_FACTOR_MAX;
 
-/// The most replicas a key may have: the bound of `replication-factor`.
+/// Maximum number of replicas of a key: the upper limit of `replication-factor`.
 pub const REPLICAS_MAX: usize = REPLICATION_FACTOR_MAX as usize;
 
-/// How many replicas of a key must answer before a request counts as done.
+/// How many replicas of a key must reply for a request to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Consistency {
     /// Any one replica.
@@ -18,8 +18,8 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// How many of `replicas` must answer. `replicas` is the length of the preference list, so that a majority is
-    /// one of the *membership* and two sides of a broken network can never both have it.
+    /// The number of replies required. `replicas` is the length of the preference list, including down nodes,
+    /// so that both sides of a network partition can never have a majority.
     #[must_use]
     pub const fn needed(self, replicas: usize) -> usize {
         match self {
@@ -45,7 +45,7 @@ impl Consistency {
         }
     }
 
-    /// Its byte in peer messages.
+    /// The encoding in peer messages.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self {
@@ -55,7 +55,7 @@ impl Consistency {
         }
     }
 
-    /// The level of a byte in a peer message; `None` for bytes that name no level.
+    /// Decodes a byte from a peer message. Returns `None` if it is invalid.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Consistency> {
         match byte {
@@ -67,10 +67,11 @@ impl Consistency {
     }
 }
 
-/// Whose answers count when replicas are down.
+/// Whether quorums are sloppy or strict when replicas are down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Quorums {
-    /// The next nodes clockwise stand in for replicas that are down; their answers count (Dynamo, section 4.6).
+    /// The next nodes clockwise act as fallbacks for down replicas, and their replies count (Dynamo, section
+    /// 4.6).
     #[default]
     Sloppy,
     /// Only replicas count.
@@ -88,32 +89,32 @@ impl Quorums {
     }
 }
 
-/// What an operation asks for: how many answers, and whose count. A [`Consistency`] alone is sloppy.
+/// An operation's consistency level and quorum mode. A bare [`Consistency`] converts to a sloppy level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Level {
-    /// How many replicas must answer.
+    /// How many replicas must reply.
     pub consistency: Consistency,
-    /// Whether stand-ins count.
+    /// Whether fallbacks count.
     pub quorums: Quorums,
 }
 
 impl Level {
-    /// Set in the byte of a strict level in peer messages.
+    /// The bit that marks a strict level in peer messages.
     const STRICT_BIT: u8 = 0x10;
 
-    /// `consistency` of real replicas only.
+    /// `consistency` with a strict quorum, in which fallbacks do not count.
     #[must_use]
     pub const fn strict(consistency: Consistency) -> Level {
         Level { consistency, quorums: Quorums::Strict }
     }
 
-    /// As [`Consistency::needed`].
+    /// See [`Consistency::needed`].
     #[must_use]
     pub const fn needed(self, replicas: usize) -> usize {
         self.consistency.needed(replicas)
     }
 
-    /// Its byte in peer messages.
+    /// The encoding in peer messages.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self.quorums {
@@ -122,7 +123,7 @@ impl Level {
         }
     }
 
-    /// The level of a byte in a peer message; `None` for bytes that name no level.
+    /// Decodes a byte from a peer message. Returns `None` if it is invalid.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Level> {
         let quorums = if byte & Level::STRICT_BIT == 0 { Quorums::Sloppy } else { Quorums::Strict };
@@ -139,101 +140,104 @@ impl From<Consistency> for Level {
     }
 }
 
-/// Where a count of answers stands.
+/// The status of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// More answers may still come and are wanted.
+    /// More replies are needed and may still arrive.
     Pending,
-    /// Enough replicas have answered.
+    /// Enough replicas have replied.
     Met,
     /// Too many replicas have failed: the level can no longer be met.
     Lost,
 }
 
-/// What must agree, and who has: of each of one or two sets of places at least so many.
+/// Tracks acknowledgments against one or two replica sets, each with a required count.
 ///
-/// Places are those of a key's preference list, at most eight, each known by its index. A level asks for some of all of
-/// them: one set. While a ring changes into another, the owners in both must agree: two sets, which may share places.
+/// Replicas are identified by their index in the key's preference list, of which there are at most eight. A
+/// consistency level normally needs one set. During a ring transition it needs a joint quorum: one set for
+/// the old owners and one for the new, which may overlap.
 ///
-/// A place that answers twice counts once; one that failed may still succeed later, one that succeeded cannot fail any
-/// more.
+/// Duplicate replies count once. A failed replica may still acknowledge later, but an acknowledged one can no
+/// longer fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// Masks of places, with how many of them must agree.
+    /// Bitmasks of replica indexes, each with its required count.
     sets: [(u8, u8); 2],
     acked: u8,
     failed: u8,
 }
 
 impl Quorum {
-    /// Nothing answered yet; `needed` of `places`, a mask, must. More than there are is lost from the start.
+    /// Creates a quorum that needs `needed` of the replicas in the bitmask `places`. If there are fewer, it
+    /// is lost from the start.
     #[must_use]
     pub fn of(places: u8, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
         Quorum { sets: [(places, needed), (0, 0)], acked: 0, failed: 0 }
     }
 
-    /// Nothing answered yet; what `self` and `other`, each of one set, ask for must agree.
+    /// Creates the joint quorum of `self` and `other`, with no replies yet. Each must have a single set.
     #[must_use]
     pub fn and(self, other: Quorum) -> Quorum {
         let ([first, _], [second, _]) = (self.sets, other.sets);
         Quorum { sets: [first, second], acked: 0, failed: 0 }
     }
 
-    /// The same, with nothing answered yet.
+    /// The same requirement, with no replies yet.
     #[must_use]
     pub fn anew(self) -> Quorum {
         Quorum { acked: 0, failed: 0, ..self }
     }
 
-    /// Place `index` has done what was asked.
+    /// Records an acknowledgment from replica `index`.
     pub fn ack(&mut self, index: usize) {
         self.acked |= bit(index);
         self.failed &= !self.acked;
     }
 
-    /// Place `index` will not answer: it refused, died, or was never asked.
+    /// Records that replica `index` will not acknowledge: it rejected the request, died, or was never sent
+    /// it.
     pub fn fail(&mut self, index: usize) {
         self.failed |= bit(index) & !self.acked;
     }
 
-    /// Whether place `index` has acknowledged.
+    /// Whether replica `index` has acknowledged.
     #[must_use]
     pub fn has_acked(&self, index: usize) -> bool {
         self.acked & bit(index) != 0
     }
 
-    /// Whether place `index` has failed, and not acknowledged since.
+    /// Whether replica `index` has failed and has not acknowledged since.
     #[must_use]
     pub fn has_failed(&self, index: usize) -> bool {
         self.failed & bit(index) != 0
     }
 
-    /// The places that have neither acknowledged nor failed, as a mask.
+    /// Bitmask of the replicas that have neither acknowledged nor failed.
     #[must_use]
     pub fn pending(&self) -> u8 {
         self.places() & !(self.acked | self.failed)
     }
 
-    /// How many have acknowledged.
+    /// The number of acknowledgments.
     #[must_use]
     pub fn acked(&self) -> usize {
         self.acked.count_ones() as usize
     }
 
-    /// Whether all have acknowledged.
+    /// Whether all replicas have acknowledged.
     #[must_use]
     pub fn is_unanimous(&self) -> bool {
         self.places() & !self.acked == 0
     }
 
-    /// How many must, of the set that asks for more.
+    /// The required count, or the larger of the two for a joint quorum.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.sets.iter().map(|(_, needed)| usize::from(*needed)).max().unwrap_or_default()
     }
 
-    /// Where the count stands.
+    /// The current status.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         if self.is_met_with(0) {
@@ -245,7 +249,7 @@ impl Quorum {
         }
     }
 
-    /// Whether enough would agree if the places in the mask `more` did, too.
+    /// Whether the quorum would be met if the replicas in the bitmask `more` also acknowledged.
     #[must_use]
     pub fn is_met_with(&self, more: u8) -> bool {
         let agreed = self.acked | more;
@@ -291,7 +295,7 @@ mod tests {
         }
     }
 
-    /// Needed, replicas, then answers in order (`+i` acknowledged, `-i` failed), then verdict, acked, settled.
+    /// Columns: needed, replicas, replies in order (`+i` acknowledged, `-i` failed), verdict, acked, settled.
     const TABLE: &str = "
         1 1  .           pending 0 no
         1 1  +0          met     1 yes
@@ -334,7 +338,8 @@ mod tests {
         }
     }
 
-    /// Sets as places and how many of them must agree, then who has, then the verdict, and whether one more decides.
+    /// Columns: each set as its replica indexes and required count, the replicas that have acknowledged, and
+    /// the verdict.
     const SETS: &str = "
         012:1            .   pending
         012:2            .   pending

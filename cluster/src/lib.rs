@@ -1,4 +1,5 @@
-//! The pure cores of a Gyre cluster: what decides, without socket, clock, task or ambient randomness.
+//! The distributed protocols of a Gyre cluster, as pure (sans-I/O) state machines: no sockets, clocks, tasks
+//! or ambient randomness.
 
 pub mod channels;
 pub mod clock;

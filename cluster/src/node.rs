@@ -1,34 +1,34 @@
-//! Node ids.
+//! Node IDs.
 
 use std::fmt;
 use std::str::FromStr;
 
 use gyre_storage::key::murmur3_128;
 
-/// How many hex digits [`NodeId`] is displayed with: Redis Cluster clients expect 40.
+/// Number of hex digits in a displayed [`NodeId`]. Redis Cluster clients expect 40.
 const SHOWN_DIGITS: usize = 40;
-/// How many of them are the id itself; the rest are derived from it.
+/// Number of those digits that are the ID itself. The rest are a checksum.
 const ID_DIGITS: usize = 16;
 
-/// The name of a node: random, chosen once per data directory, never zero, never reused.
+/// A node's identifier: random, chosen once per data directory, never zero, and never reused.
 ///
-/// Shown as 40 hex digits, as Redis Cluster clients expect of a node id: 16 are the id, 24 the top 96 bits of
-/// `murmur3_x64_128(id)`, which also catch a mistyped id.
+/// Displayed as the 40 hex digits that Redis Cluster clients expect. The first 16 are the ID. The other 24
+/// are the top 96 bits of `murmur3_x64_128(id)`, which also serve to detect a mistyped ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The id `raw`, or `None` for zero, which stands for "no node" in versions.
+    /// The ID `raw`, or `None` for zero, which means "no node" in versions.
     pub const fn new(raw: u64) -> Option<NodeId> {
         if raw == 0 { None } else { Some(NodeId(raw)) }
     }
 
-    /// An id from 64 random bits (zero becomes one).
+    /// An ID from 64 random bits. Zero is mapped to one.
     pub const fn from_random(bits: u64) -> NodeId {
         NodeId(if bits == 0 { 1 } else { bits })
     }
 
-    /// The 24 digits that follow the id when it is shown.
+    /// The 24-digit checksum that follows the ID in its displayed form.
     fn check(self) -> u128 {
         murmur3_128(&self.0.to_be_bytes()) >> 32
     }
@@ -46,7 +46,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The text is not a node id.
+/// The string is not a valid node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node id is 16 hex digits, not all zero, or the 40 that a node shows")]
 pub struct InvalidNodeId;
@@ -54,7 +54,7 @@ pub struct InvalidNodeId;
 impl FromStr for NodeId {
     type Err = InvalidNodeId;
 
-    /// Reads the 16 digits of the id, or the 40 of [`Display`](fmt::Display), whose last 24 must fit the first 16.
+    /// Parses the 16-digit ID, or the 40-digit [`Display`](fmt::Display) form, whose checksum must match.
     fn from_str(text: &str) -> Result<NodeId, InvalidNodeId> {
         let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !is_hex || (text.len() != ID_DIGITS && text.len() != SHOWN_DIGITS) {

@@ -1,4 +1,4 @@
-//! How an operation ended, as the shell learns it.
+//! The results of coordinator operations, as reported to the caller.
 
 use gyre_storage::{KeyCount, LiveKey, Record, Version};
 
@@ -6,101 +6,111 @@ use crate::message::RequestId;
 use crate::modify::{ModifyError, ModifyReply};
 use crate::node::NodeId;
 
-/// How an operation ended. Each operation that was started ends in exactly one of these.
+/// The result of an operation. Every started operation ends with exactly one outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// A write, or the horizon of a FLUSHDB, is on as many replicas as its level asked for, as this version.
+    /// A write, or the flush version of a FLUSHDB, has met its consistency level with this version.
     Written(Version),
-    /// A read: the newest record, perhaps absent, deleted or expired ([`Record::view`] decides).
+    /// The result of a read: the newest record, which may be absent, deleted or expired (see
+    /// [`Record::view`]).
     Record(Record),
-    /// A read-modify-write was done.
+    /// A read-modify-write succeeded.
     Modified(ModifyReply),
-    /// A read-modify-write was refused by what it read (a value that is no integer, an overflow). Nothing written.
+    /// A read-modify-write failed on the value that it read, such as a non-integer or an overflow. Nothing
+    /// was written.
     Refused(ModifyError),
-    /// All that a transaction has written is where it belongs.
+    /// A transaction committed, and all of its writes are applied.
     Committed,
-    /// A transaction has seen what is no longer so, or others had its keys, and nothing was done.
+    /// A transaction aborted without effect, because its reads were stale or other transactions had locked
+    /// its keys.
     Stale {
-        /// For a while its next try finds by this name what is locked for it, and comes before younger ones. Whoever gives up commits nothing by
-        /// this name.
+        /// Identifies the locks that remain reserved for the retry for a while, and gives the retry priority
+        /// over younger transactions. To give up, commit an empty transaction under this ID.
         held: RequestId,
-        /// Others know more than this node: the next try is to read at the read level.
+        /// Whether other replicas are ahead of this node, so that the retry must read at the client's read
+        /// level.
         is_behind: bool,
     },
     /// One page of a scan.
     Scanned {
-        /// The keys that are there, in ring order.
+        /// The live keys, in ring order.
         keys: Vec<LiveKey>,
-        /// Keys that are there on some of the replicas that were asked, or differ: only a read can tell.
+        /// Keys that only some of the queried replicas have, or on which they differ. A read must resolve
+        /// each.
         doubtful: Vec<Vec<u8>>,
-        /// The position prefix where the next page begins; `None` at the end of what was asked for.
+        /// The position prefix at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
     },
-    /// How many live keys there are, by database number; further databases have none.
+    /// Live key counts, indexed by database number. Databases beyond the end are empty.
     Counted(Vec<KeyCount>),
-    /// What each replica of a key holds, in order of the preference list (`GYRE REPLICAS`).
+    /// The state of each replica of a key, in preference list order (`GYRE REPLICAS`).
     Replicas(Vec<(NodeId, ReplicaState)>),
-    /// The node that missed it holds this record now (absent: there was nothing to hand over).
+    /// A hint was replayed, and its target now holds this record. An absent record means that there was
+    /// nothing to hand off.
     Replayed(Record),
-    /// Who has answered what ([`Coordinator::ask`](crate::coordinator::Coordinator::ask)).
+    /// Each node's reply to [`Coordinator::ask`](crate::coordinator::Coordinator::ask).
     Told(Vec<(NodeId, Vec<u8>)>),
-    /// It could not be done.
+    /// The operation failed.
     Failed(Failure),
 }
 
-/// What one replica answered to `GYRE REPLICAS`.
+/// One replica's reply to `GYRE REPLICAS`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaState {
-    /// Its record of the key.
+    /// The replica's record of the key.
     Holds(Record),
-    /// It is down, or did not answer in time.
+    /// The replica is down or did not reply in time.
     Silent,
 }
 
-/// Why an operation could not be done. The variants differ in what the caller may do next.
+/// Why an operation failed. The variants differ in what the caller may do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Too few replicas are alive. Nothing was sent: safe to repeat elsewhere or later.
+    /// Too few replicas are alive. Nothing was sent, so it is safe to retry, later or on another node.
     #[error("UNAVAILABLE needed {needed} alive {alive}")]
     Unavailable {
-        /// How many replicas must answer.
+        /// Number of replies required.
         needed: usize,
-        /// How many are alive, as this node sees it.
+        /// Number of replicas that this node considers alive.
         alive: usize,
     },
-    /// The disks of too many replicas are full. Nothing was sent. Reads and deletions go on.
+    /// Too many replicas have full disks. Nothing was sent. Reads and deletions still work.
     #[error(
         "MISCONF the disk is full: needed {needed} with room {taking}. Reads and deletions go on, writes return with the space \
          (disk-reserve)"
     )]
     DiskFull {
-        /// How many replicas must take it.
+        /// Number of replicas that must accept the write.
         needed: usize,
         taking: usize,
     },
-    /// Too few replicas answered in time, or too many failed on the way. A write may have been applied.
+    /// Too few replicas replied in time, or too many failed after the request was sent. A write may have been
+    /// applied.
     #[error("TIMEOUT needed {needed} acknowledged {acked}")]
     Timeout {
-        /// How many replicas had to answer.
+        /// Number of replies required.
         needed: usize,
-        /// How many had answered.
+        /// Number of replies received.
         acked: usize,
     },
-    /// The node has just started and has not compared its clock with the others' yet. Nothing was sent.
+    /// The node has just started and has not yet checked its clock against its peers. Nothing was sent.
     #[error("UNAVAILABLE this node compares its clock with the others' first")]
     ClockUnsettled,
-    /// The key has a large collection that is not at hand, and whoever reads it [did not want to wait](gyre_storage::Extent::Ready).
+    /// The key holds a large collection that is not in memory, and the reader [chose not to
+    /// wait](gyre_storage::Extent::Ready) for it.
     #[error("ERR the collection is large and not in memory")]
     Large,
-    /// No replica was ready to lead a read-modify-write: a node has just started or failed, or the ring is changing. Nothing was done.
+    /// No replica was ready to act as primary for a read-modify-write, because a node has just started or
+    /// failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to lead this yet, try again")]
     NobodyLeads,
-    /// A transaction on the key was interrupted, and too few of the nodes that decide it are reachable. Nothing was done.
+    /// An interrupted transaction on the key is in doubt, and too few of its acceptors are reachable. Nothing
+    /// was done.
     #[error(
         "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
     )]
     InDoubt,
-    /// The node has as many operations in flight as it allows. Nothing was sent.
+    /// The node has reached its limit of operations in flight. Nothing was sent.
     #[error("ERR too many operations in flight, try again")]
     Overloaded,
 }

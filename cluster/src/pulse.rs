@@ -1,17 +1,18 @@
-//! Whether the far end of a link lives, as the link itself can tell.
+//! Stall detection for a peer link.
 //!
-//! What a frozen process is sent its kernel still acknowledges, and a link on which nobody asks anything is silent by right.
-//! So a link that has been silent for [`QUIET_MAX`] while something is waited for asks for a sign of life (a Ping). From then
-//! on something is due, whatever else the far end owes, and until anything moves the link counts as stalled.
+//! TCP alone cannot detect a stall: the kernel of a frozen process still acknowledges data, and an idle link
+//! is legitimately silent. A link therefore sends a Ping once it has been silent for [`QUIET_MAX`] while a
+//! caller is waiting. From then on a reply is due regardless of other requests, and the link counts as
+//! stalled until it makes progress.
 
 use std::time::Duration;
 
 use crate::time::MonoMicros;
 
-/// After so long without a move a sign of life is asked for, and again each time that anybody looks.
+/// Time without progress after which a Ping is sent. It is resent on every later check.
 pub const QUIET_MAX: Duration = Duration::from_millis(50);
 
-/// What one link knows of its far end.
+/// The stall detector of one link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pulse {
     moved_at: MonoMicros,
@@ -19,17 +20,17 @@ pub struct Pulse {
 }
 
 impl Pulse {
-    /// Something has moved: bytes came from the far end, or a socket that was full has taken more.
+    /// Records progress: bytes arrived from the peer, or a full socket accepted more data.
     pub fn moved(&mut self, now: MonoMicros) {
         *self = Pulse { moved_at: now, stalled_since: None };
     }
 
-    /// When something last moved.
+    /// When the link last made progress.
     pub fn moved_at(&self) -> MonoMicros {
         self.moved_at
     }
 
-    /// To be called now and then while something is waited for. `true`: ask for a sign of life now.
+    /// Returns whether to send a Ping now. Call periodically while waiting for the peer.
     pub fn must_ask(&mut self, now: MonoMicros) -> bool {
         let must_ask = now.since(self.moved_at) >= QUIET_MAX;
         if must_ask {
@@ -38,7 +39,7 @@ impl Pulse {
         must_ask
     }
 
-    /// Since when nothing has moved although something was due; `None`: something has, or nothing is due.
+    /// When the link stalled, that is, when the first unanswered Ping was due. `None` if it is not stalled.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
         self.stalled_since
     }

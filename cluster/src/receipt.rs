@@ -1,7 +1,9 @@
-//! Write receipts: how many replicas have acknowledged a write, and which worker can report a newer count. `WAIT` is built on them.
+//! Write receipts: how many replicas have acknowledged a write, and which worker can report a newer count.
+//! `WAIT` is built on them.
 //!
-//! A receipt accompanies the outcome of every write, across nodes if the write was forwarded. If acknowledgements are still outstanding,
-//! it names an entry in the ledger of the coordinating worker, which [refreshes](crate::coordinator::Coordinator::refresh) it on request.
+//! A receipt accompanies the outcome of every write, across nodes if the write was forwarded. If
+//! acknowledgments are still outstanding, it names an entry in the ledger of the coordinating worker, which
+//! [refreshes](crate::coordinator::Coordinator::refresh) it on request.
 
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_option};
@@ -28,7 +30,7 @@ pub struct LedgerRange {
 pub struct Receipt {
     /// At least this many nodes, fallbacks included, have acknowledged each row of each write.
     pub acked: u8,
-    /// The entries that track further acknowledgements; `None` if `acked` is final.
+    /// The entries that track further acknowledgments; `None` if `acked` is final.
     pub pending: Option<LedgerRange>,
 }
 

@@ -1,15 +1,17 @@
-//! The ring: which nodes hold each slot. One function of membership, the same on every node.
+//! The ring, which maps each slot to its preference list. It is a pure function of the membership, so every
+//! node computes the same one.
 //!
-//! Consistent hashing with virtual nodes as in Dynamo (DeCandia et al. 2007, section 4.2) and Cassandra, cut at the
-//! slots of Redis Cluster: every vnode is moved clockwise to the end of the slot it falls in, so that each slot has
-//! exactly one preference list and routing is one array index.
+//! This is consistent hashing with virtual nodes (vnodes), as in Dynamo (DeCandia et al. 2007, section 4.2)
+//! and Cassandra, but aligned to the slots of Redis Cluster. Every vnode is rounded clockwise to the end of
+//! the slot that it falls in, so each slot has exactly one preference list and routing is an array lookup.
 //!
-//! Vnodes that fall into the same slot keep the order of their full 128-bit tokens, then of their node ids. Ordering
-//! them by node id alone hands every contested slot to the lower id: measured, the busiest node then is primary of
-//! 1.33 times the mean at 50 nodes (1.19 by token), and at 1,000 nodes 406 are no slot's primary at all.
+//! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. Ordering by node ID
+//! alone would give every contested slot to the lower ID. In measurements, the busiest of 50 nodes was then
+//! primary for 1.33 times the mean (1.19 when ordered by token), and 406 of 1,000 nodes were primary for no
+//! slot at all.
 //!
-//! Racks: the list takes the first node of every rack first, then fills up clockwise, as Cassandra's
-//! `NetworkTopologyStrategy` does. A node without a rack counts as a rack of its own.
+//! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: a preference list starts with the
+//! first node of each rack, and is then filled clockwise. A node without a rack counts as its own rack.
 
 mod coverage;
 mod joint;
@@ -23,47 +25,47 @@ use crate::node::NodeId;
 
 pub use self::coverage::Coverage;
 
-/// How many vnodes a node has unless configured otherwise.
+/// Default number of vnodes per node.
 pub const VNODES_DEFAULT: u32 = 150;
-/// The most vnodes a node may have.
+/// Maximum number of vnodes per node.
 pub const VNODES_MAX: u32 = 4_096;
-/// The most nodes that one request works with: the replicas and, while the ring changes, those that will be. They are bits of
-/// a byte.
+/// Maximum length of a preference list, including the future owners during a ring transition. Replica indexes
+/// are stored as the bits of a byte.
 pub const PLACES_MAX: usize = 8;
 
-/// A member as the ring sees it.
+/// The attributes of a member that determine its position on the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingMember {
     /// The node.
     pub id: NodeId,
-    /// Its rack: what fails together. `None` stands for a rack of its own.
+    /// Its failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
-    /// Its weight; more than [`VNODES_MAX`] count as that, 0 owns nothing.
+    /// Its weight, capped at [`VNODES_MAX`]. A member with 0 vnodes owns nothing.
     pub vnodes: u32,
-    /// Whose places it has: its own, or those of a node that it has replaced.
+    /// The node ID from which its tokens are derived: its own, or that of a node that it replaced.
     pub tokens: NodeId,
 }
 
 impl RingMember {
-    /// A node in a rack of its own, at its own places.
+    /// Creates a member with its own rack and its own tokens.
     #[must_use]
     pub fn new(id: NodeId, vnodes: u32) -> RingMember {
         RingMember { id, rack: None, vnodes, tokens: id }
     }
 }
 
-/// A majority of `n` replicas, by membership, never by who happens to be alive.
+/// The size of a majority of `n` replicas. `n` must count all replicas, not only the live ones.
 #[must_use]
 pub const fn quorum(n: usize) -> usize {
     n / 2 + 1
 }
 
-/// The bit of place `index` in a mask of up to eight places; 0 beyond.
+/// The bit for replica `index` in a bitmask, or 0 if `index` is 8 or more.
 pub(crate) fn bit(index: usize) -> u8 {
     u32::try_from(index).ok().and_then(|shift| 1u8.checked_shl(shift)).unwrap_or(0)
 }
 
-/// A run of neighbouring slots, both ends included, with the preference list of its first slot.
+/// An inclusive range of slots, with the preference list of its first slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRange<'a> {
     /// The first slot.
@@ -82,7 +84,7 @@ impl SlotRange<'_> {
     }
 }
 
-/// What a node holds of the ring, in slots.
+/// A node's share of the ring, in slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ownership {
     /// How many slots have the node as their primary.
@@ -105,10 +107,10 @@ impl Ownership {
     }
 }
 
-/// A vnode: where it stands, and the index of its node among the sorted members.
+/// A vnode: its token, and the index of its node in the sorted member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Vnode {
-    /// The unrounded token; its top 14 bits are the last slot that the vnode covers.
+    /// The unrounded token. Its top 14 bits are the last slot that the vnode covers.
     token: u128,
     member: u32,
 }
@@ -120,26 +122,27 @@ impl Vnode {
     }
 }
 
-/// The preference lists of all slots. Immutable: rebuilt when the membership changes, shared by the workers.
+/// The preference lists of all slots. Immutable and shared by the workers, and rebuilt when the membership
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
-    /// The members that own something, ascending by id.
+    /// The members that have vnodes, sorted by ID.
     members: Vec<NodeId>,
-    /// All vnodes, ascending by token.
+    /// All vnodes, sorted by token.
     vnodes: Vec<Vnode>,
     /// For each slot, the index of the first vnode clockwise from it.
     starts: Vec<u32>,
-    /// For each slot, the number of its preference list. So the processor's cache has room for all of it: slots have few
-    /// different lists.
+    /// For each slot, the index of its preference list. Slots share few distinct lists, so this indirection
+    /// keeps the table small enough for the CPU cache.
     list_of: Vec<u16>,
-    /// The different preference lists, one after the other.
+    /// The distinct preference lists, concatenated.
     lists: Vec<NodeId>,
-    /// Where each of them is.
+    /// The location of each list in `lists`.
     spans: Vec<Span>,
     list_len: usize,
 }
 
-/// A preference list among all.
+/// The location of one preference list in `lists`, with its owner masks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span {
     start: u32,
@@ -147,21 +150,24 @@ struct Span {
     places: Places,
 }
 
-/// Which places of a preference list must agree to a request, as masks: so many of the owners by the ring in force and, while
-/// that turns into another, also so many of those by that.
+/// The owners within a preference list, as bitmasks of replica indexes.
+///
+/// A request needs a quorum of `old` and, during a ring transition, also a quorum of `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Places {
-    /// Owners by the ring in force.
+    /// The owners in the current ring.
     pub old: u8,
-    /// Owners by the ring that it turns into; none if it does not.
+    /// The owners in the next ring, or 0 if there is no transition.
     pub new: u8,
 }
 
 impl Ring {
-    /// Builds the ring of `members`, whatever their order, with up to `replication_factor` replicas of each slot.
+    /// Builds the ring of `members`, which may be in any order, with up to `replication_factor` replicas per
+    /// slot.
     ///
-    /// With fewer members than the replication factor the lists name all of them. A member named twice counts once,
-    /// as first named. About 20 ms for 50 members on one core in the `dev` profile of this workspace.
+    /// With fewer members than the replication factor, every list contains all of them. For a duplicate ID,
+    /// the first entry is used. Takes about 20 ms for 50 members on one core in this workspace's `dev`
+    /// profile.
     #[must_use]
     pub fn build(members: &[RingMember], replication_factor: usize) -> Ring {
         let mut by_id: BTreeMap<NodeId, &RingMember> = BTreeMap::new();
@@ -185,22 +191,22 @@ impl Ring {
         Ring::build(&[], 0)
     }
 
-    /// The preference list of `slot`, primary first: `min(replication factor, members)` distinct nodes, and then those that
-    /// are yet to become owners. Empty for a slot that does not exist.
+    /// The preference list of `slot`, primary first: `min(replication factor, members)` distinct nodes,
+    /// followed by any future owners. Empty for an invalid slot.
     #[must_use]
     pub fn replicas(&self, slot: Slot) -> &[NodeId] {
         let Some(span) = self.span(slot) else { return &[] };
         self.lists.get(span.start as usize..span.end as usize).unwrap_or_default()
     }
 
-    /// The replicas of `slot` by the ring in force, primary first.
+    /// The replicas of `slot` in the current ring, primary first, without future owners.
     #[must_use]
     pub fn owners(&self, slot: Slot) -> &[NodeId] {
         let owners = self.places(slot).old.count_ones() as usize;
         self.replicas(slot).get(..owners).unwrap_or_default()
     }
 
-    /// Which places of the preference list of `slot` must agree.
+    /// The old and new owners within the preference list of `slot`.
     #[must_use]
     pub fn places(&self, slot: Slot) -> Places {
         self.span(slot).map_or(Places { old: 0, new: 0 }, |span| span.places)
@@ -222,39 +228,42 @@ impl Ring {
         self.replicas(slot).contains(&node)
     }
 
-    /// The nodes that stand in for unreachable replicas of `slot`: all other members, in clockwise order.
+    /// The fallbacks for unreachable replicas of `slot`: all other members, in clockwise order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let mut seen: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
         let wanted = self.members.len() - seen.len();
         self.walk(slot).filter(move |&(_, node)| seen.insert(node)).map(|(_, node)| node).take(wanted)
     }
 
-    /// The members that own something, ascending by id.
+    /// The members that have vnodes, sorted by ID.
     #[must_use]
     pub fn members(&self) -> &[NodeId] {
         &self.members
     }
 
-    /// Whether `node` owns something.
+    /// Whether `node` has vnodes on this ring.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.members.binary_search(&node).is_ok()
     }
 
-    /// How many owners each slot has, at least: `min(replication factor, members)`.
+    /// The minimum number of owners per slot: `min(replication factor, members)`.
     #[must_use]
     pub fn replicas_per_slot(&self) -> usize {
         self.list_len
     }
 
-    /// The ring cut into the longest runs of slots with one primary, ascending, for CLUSTER SLOTS and NODES.
+    /// The maximal slot ranges with a single primary, in ascending order. Used by CLUSTER SLOTS and CLUSTER
+    /// NODES.
     #[must_use]
     pub fn primary_ranges(&self) -> Vec<SlotRange<'_>> {
         self.runs(|left, right| left.first() == right.first())
     }
 
-    /// The ring cut into the longest runs of slots whose replicas are the same nodes in whatever order, ascending:
-    /// the fewest requests that scan all keys. With at most as many members as replicas it is one run.
+    /// The maximal slot ranges with the same set of replicas, in ascending order.
+    ///
+    /// These allow scanning all keys with the fewest requests. There is a single range if the cluster is no
+    /// larger than the replication factor.
     #[must_use]
     pub fn replica_set_ranges(&self) -> Vec<SlotRange<'_>> {
         self.runs(|left, right| left.iter().all(|node| right.contains(node)))
@@ -284,7 +293,8 @@ impl Ring {
         runs
     }
 
-    /// The vnodes clockwise from `slot`, once around: member index and node. A node appears once per vnode.
+    /// Walks the vnodes once around the ring, clockwise from `slot`. Yields the member index and node of
+    /// each, so nodes repeat.
     fn walk(&self, slot: Slot) -> impl Iterator<Item = (usize, NodeId)> + '_ {
         let start = self.starts.get(usize::from(slot)).map_or(0, |&start| start as usize);
         let (before, after) = self.vnodes.split_at_checked(start).unwrap_or((&[], &self.vnodes));
@@ -294,7 +304,7 @@ impl Ring {
         })
     }
 
-    /// Makes the preference lists of all slots, each different one once.
+    /// Computes the preference lists of all slots, storing each distinct list once.
     fn make_lists(&mut self, racks: &[u32]) {
         let racks_total = racks.iter().collect::<BTreeSet<_>>().len();
         let mut numbers: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
@@ -313,9 +323,9 @@ impl Ring {
         }
     }
 
-    /// Adds a preference list. Answers its number.
+    /// Adds a preference list and returns its index.
     fn add_list(&mut self, list: &[NodeId], places: Places) -> u16 {
-        // There are no more lists than slots, whose numbers are of 14 bits, and no list has more than 8 nodes.
+        // These cannot overflow: there are at most 2^14 lists, one per slot, each with at most 8 nodes.
         let number = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
         let start = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.lists.extend(list);
@@ -324,8 +334,8 @@ impl Ring {
         number
     }
 
-    /// The preference list of `slot`: the first nodes clockwise of `racks_wanted` distinct racks, then the nodes passed
-    /// over on the way or found after it, in clockwise order.
+    /// Computes the preference list of `slot`: the first clockwise node of each of `racks_wanted` distinct
+    /// racks, then the skipped and following nodes in clockwise order.
     fn list(&self, slot: Slot, racks: &[u32], racks_wanted: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut passed) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {
@@ -350,12 +360,12 @@ impl Ring {
     }
 }
 
-/// The first `count` places of a list, at most eight, as a mask.
+/// A bitmask of the first `count` replica indexes, at most eight.
 fn first_places(count: usize) -> u8 {
     (0..count).fold(0, |places, index| places | bit(index))
 }
 
-/// The rack of each member as a number; members without a rack get one each.
+/// Assigns each member a rack number. Members without a rack get a unique one.
 fn rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
     let mut named: BTreeMap<&str, u32> = BTreeMap::new();
     let mut next = 0u32;
@@ -368,7 +378,8 @@ fn rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
     members.map(|member| number(member.rack.as_deref())).collect()
 }
 
-/// The vnodes of `members`, ascending by token: `murmur3_x64_128(whose tokens ‖ i)`, both big-endian (u64, u32).
+/// The vnodes of `members`, sorted by token. Token `i` is `murmur3_x64_128(member.tokens ‖ i)`, both
+/// big-endian (u64, u32).
 fn place<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode> {
     let mut vnodes = Vec::new();
     for (member, index) in members.zip(0u32..) {

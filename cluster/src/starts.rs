@@ -1,10 +1,12 @@
-//! The starts of one node, as its data directory knows them.
+//! A node's incarnation history, stored in its data directory to detect stale copies of the directory.
 //!
-//! Each start of a process has a number of its own, its *incarnation*: greater than those before it, by a random step. So two
-//! copies of one directory never begin under the same one. Peers remember the latest start of a node that they have heard
-//! of, and say so in every [handshake](crate::handshake). That one fact tells a copy from the original: a directory that does
-//! not know this start is older than what another process has acknowledged as this node since, wherever that ran. It goes on as
-//! a later one, and compares what it holds with other replicas before it answers for it.
+//! Each process start gets an *incarnation* number, which exceeds the previous one by a random step. Two
+//! copies of one directory therefore do not start with the same incarnation. Peers remember a node's latest
+//! incarnation and send it in every [handshake](crate::handshake).
+//!
+//! If a directory does not know that incarnation, it is stale: another process, possibly on another machine,
+//! has since acknowledged writes as this node. The node then continues under a higher incarnation, and serves
+//! no replica reads until anti-entropy has completed.
 //!
 //! ```text
 //! incarnations: u64 ascending, at most STARTS_MAX        big-endian
@@ -12,43 +14,45 @@
 
 use crate::wire::Malformed;
 
-/// How many starts a directory remembers. Older ones count as known: whoever has heard of no later one was away for as long.
+/// Number of incarnations that a directory remembers. Older ones count as known, because a peer that knows no
+/// later one has simply been away for that long.
 pub const STARTS_MAX: usize = 1_024;
 
-/// The incarnations that a data directory knows of its node, ascending. The last is that of the process that runs.
+/// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
+/// process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Starts(Vec<u64>);
 
 impl Starts {
-    /// The incarnation of the last start; 0 before the first.
+    /// The latest incarnation, or 0 before the first start.
     pub fn current(&self) -> u64 {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Whether the directory knows the start `incarnation`; 0 stands for none.
+    /// Whether the directory knows `incarnation`. Zero means "none" and is always known.
     pub fn knows(&self, incarnation: u64) -> bool {
         self.0.first().is_none_or(|first| incarnation < *first) || self.0.binary_search(&incarnation).is_ok()
     }
 
-    /// A process starts. `random` is drawn for it.
+    /// Records a new process start. `random` must be freshly generated.
     pub fn begin(&mut self, random: u32) {
         self.0.push(after(self.current(), random));
         let surplus = self.0.len().saturating_sub(STARTS_MAX);
         self.0.drain(..surplus);
     }
 
-    /// The process goes on as a later start than `other`, which it does not know, and than its own. What was before does not
-    /// matter any more: everything is compared.
+    /// Switches to an incarnation higher than both the current one and the unknown incarnation `other`. The
+    /// history is discarded, since anti-entropy will verify all data.
     pub fn succeed(&mut self, other: u64, random: u32) {
         self.0 = vec![after(self.current().max(other), random)];
     }
 
-    /// The document as bytes, for disk.
+    /// Encodes the history for disk.
     pub fn encode(&self) -> Vec<u8> {
         self.0.iter().flat_map(|incarnation| incarnation.to_be_bytes()).collect()
     }
 
-    /// Reads the document, all of `bytes`.
+    /// Decodes a history that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Starts, Malformed> {
         let (numbers, rest) = bytes.as_chunks::<8>();
         let starts: Vec<u64> = numbers.iter().map(|number| u64::from_be_bytes(*number)).collect();

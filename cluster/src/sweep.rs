@@ -1,16 +1,18 @@
-//! When to sweep expired rows, and how fast.
+//! The expiry sweeper (active expiration): schedules and throttles the removal of expired rows.
 //!
-//! Once in an interval a pass goes over what is due in the expiry index ([`gyre_storage::Store::sweep`]), a bounded step
-//! at a time. After a step the sweeper rests, in proportion to how long the step took (the "tranquilizer" of Garage,
-//! `background/tranquilizer.rs`): a busy disk or processor makes steps slow and so the sweeper modest. Here the proportion
-//! falls as the sweeper falls behind, from [`REST_MAX`] to nothing: expired rows are hidden from readers anyway, so a storm
-//! may take minutes; but where more expires for ever than a modest sweeper manages, space must come back all the same.
+//! Once per interval, a pass processes the due entries of the expiry index ([`gyre_storage::Store::sweep`])
+//! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, like Garage's
+//! tranquilizer (`background/tranquilizer.rs`), so it backs off when the disk or CPU is busy. Here the
+//! proportion drops from [`REST_MAX`] to zero as the sweeper falls behind. A burst of expirations may take
+//! minutes to clear, since readers never see expired rows. But space must still be reclaimed if rows keep
+//! expiring faster than a throttled sweeper can remove them.
 //!
-//! Rows count as due once they have been expired for the drift that clocks are allowed: within that a reader's clock may
-//! still be before their expiry. The time must be one that was compared with others' ([`crate::clock`]).
+//! A row is due once it has been expired for the allowed clock drift, because until then a reader's clock may
+//! still be before its expiry. The caller must pass a time that has been checked against the peers
+//! ([`crate::clock`]).
 //!
-//! It is a state machine: the shell calls [`step`](Sweeper::step) when [`wait`](Sweeper::wait) is over, and answers each
-//! step it was given by [`swept`](Sweeper::swept).
+//! The caller calls [`step`](Sweeper::step) after [`wait`](Sweeper::wait) has elapsed, and reports the result
+//! of each step with [`swept`](Sweeper::swept).
 
 use std::time::Duration;
 
@@ -18,43 +20,45 @@ use gyre_storage::{SweepPass, SweepStep};
 
 use crate::time::{MonoMicros, Now, UnixMillis};
 
-/// How often a pass begins, unless configured otherwise.
+/// Default interval between the starts of two passes.
 pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
-/// Index entries in a step: about a millisecond's work, so that commits, which wait for a step's batch, hardly notice.
+/// Index entries per step. This is about a millisecond of work, which barely delays the commits that wait for
+/// a step's batch.
 pub const STEP_ENTRIES: usize = 64;
-/// How long to rest after a step while nothing is old, in times of the step.
+/// The pause after a step when there is no lag, as a multiple of the step's duration.
 pub const REST_MAX: f64 = 9.0;
-/// From this lag on the sweeper rests no more.
+/// The lag at which the sweeper stops pausing.
 pub const LAG_MAX: Duration = Duration::from_secs(600);
-/// A rest is no longer than this, even after a step that a stalled disk has held up.
+/// Maximum pause, even after a step that was delayed by a stalled disk.
 const REST_LIMIT: Duration = Duration::from_secs(1);
-/// How soon to look again while a step is under way.
+/// Polling interval while a step is running.
 const WAIT_RUNNING: Duration = Duration::from_secs(1);
 
-/// A step for the shell to take ([`gyre_storage::Store::sweep`]), answered by [`Sweeper::swept`].
+/// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with [`Sweeper::swept`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sweep {
     pub pass: SweepPass,
-    /// Up to when rows must have expired.
+    /// Only rows that expired by this time are swept.
     pub until: UnixMillis,
-    /// How many entries to look at.
+    /// Maximum number of index entries to process.
     pub limit: usize,
 }
 
-/// What the sweeper has done since it started, and how far it is behind.
+/// The sweeper's totals since startup, and its current lag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepStatus {
     /// Index entries that were due.
     pub due: u64,
     /// Rows that became tombstones.
     pub swept: u64,
-    /// Bytes of their values.
+    /// Total size of those rows' values.
     pub bytes_freed: u64,
-    /// For how long the oldest entry of the last step had been due, in milliseconds; 0 once a pass is complete.
+    /// How long the oldest entry of the last step had been due, in milliseconds. Zero once a pass is
+    /// complete.
     pub lag_ms: u64,
 }
 
-/// Sweeps one node. See the [module](self).
+/// The expiry sweeper of one node. See the [module](self).
 #[derive(Debug)]
 pub struct Sweeper {
     interval: Duration,
@@ -65,16 +69,17 @@ pub struct Sweeper {
 
 #[derive(Debug)]
 enum Phase {
-    /// Until the next pass begins.
+    /// Waiting for the next pass.
     Idle { until: MonoMicros },
     /// Between two steps of the pass that began at `begun`.
     Resting { until: MonoMicros, begun: MonoMicros, pass: SweepPass },
-    /// A step is under way.
+    /// A step is running.
     Running { begun: MonoMicros, deadline: UnixMillis },
 }
 
 impl Sweeper {
-    /// A sweeper whose first pass begins one `interval` after `now`. Clocks may differ by `drift_ms`.
+    /// Creates a sweeper whose first pass starts one `interval` after `now`. `drift_ms` is the allowed clock
+    /// drift.
     pub fn new(interval: Duration, drift_ms: u64, now: MonoMicros) -> Sweeper {
         Sweeper {
             interval,
@@ -84,12 +89,12 @@ impl Sweeper {
         }
     }
 
-    /// Uses another interval from the next pass on.
+    /// Changes the interval, starting with the next pass.
     pub fn set_interval(&mut self, interval: Duration) {
         self.interval = interval;
     }
 
-    /// The step to take now, if one is due.
+    /// The step to run now, if one is due.
     pub fn step(&mut self, now: Now) -> Option<Sweep> {
         let (begun, pass) = match &mut self.phase {
             Phase::Idle { until } if *until <= now.mono => (now.mono, SweepPass::default()),
@@ -101,7 +106,7 @@ impl Sweeper {
         Some(Sweep { pass, until, limit: STEP_ENTRIES })
     }
 
-    /// The step has come to `result` (`None`: it failed) after it `took` so long.
+    /// Reports the `result` of a step, or `None` if it failed, and the time that it `took`.
     pub fn swept(&mut self, now: MonoMicros, took: Duration, result: Option<SweepStep>) {
         let Phase::Running { begun, deadline } = self.phase else { return };
         let next_pass = Phase::Idle { until: (begun + self.interval).max(now) };
@@ -120,7 +125,7 @@ impl Sweeper {
         };
     }
 
-    /// How long [`step`](Sweeper::step) has nothing to do, unless it is answered before.
+    /// How long to wait before calling [`step`](Sweeper::step) again, unless a running step finishes first.
     pub fn wait(&self, now: MonoMicros) -> Duration {
         match &self.phase {
             Phase::Idle { until } | Phase::Resting { until, .. } => until.since(now),
@@ -128,13 +133,13 @@ impl Sweeper {
         }
     }
 
-    /// What was done since the start.
+    /// The totals since startup, and the current lag.
     pub fn status(&self) -> SweepStatus {
         self.status
     }
 }
 
-/// How long to rest after a step that took `took`, `lag_ms` behind.
+/// The pause after a step of duration `took`, at a lag of `lag_ms`.
 fn rest(took: Duration, lag_ms: u64) -> Duration {
     let lag = Duration::from_millis(lag_ms).min(LAG_MAX);
     let share = 1.0 - lag.as_secs_f64() / LAG_MAX.as_secs_f64();
@@ -155,7 +160,7 @@ mod tests {
         Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT, at(0).mono)
     }
 
-    /// A result of a step whose oldest entry expired at `oldest` (by the clock of [`at`]).
+    /// The result of a step whose oldest entry expired at `oldest`, on the time scale of [`at`].
     fn result(oldest: u64, has_more: bool) -> Option<SweepStep> {
         Some(SweepStep {
             due: 10,

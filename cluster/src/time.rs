@@ -1,12 +1,12 @@
-//! Time as the cores see it: passed in with every input, never read.
+//! Time types for the pure state machines, which receive the time with every input and never read a clock.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 pub use gyre_storage::UnixMillis;
 
-/// A point on this process's monotonic clock, in microseconds since some fixed start. For timeouts and latencies;
-/// means nothing to another process.
+/// An instant on this process's monotonic clock, in microseconds since an arbitrary origin. Used for timeouts
+/// and latencies, and meaningless to other processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MonoMicros(pub u64);
 
@@ -21,7 +21,7 @@ impl MonoMicros {
         Duration::from_micros(self.micros_since(earlier))
     }
 
-    /// The point `ms` milliseconds later.
+    /// The instant `ms` milliseconds later.
     pub const fn plus_millis(self, ms: u64) -> MonoMicros {
         MonoMicros(self.0.saturating_add(ms.saturating_mul(1_000)))
     }
@@ -44,12 +44,12 @@ impl Sub for MonoMicros {
     }
 }
 
-/// Both clocks at one moment, as a shell reads them once per turn.
+/// A reading of both clocks, taken once per event-loop iteration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// For timeouts and latencies: never goes back.
+    /// Monotonic time, for timeouts and latencies.
     pub mono: MonoMicros,
-    /// For versions and expiry: Unix time, which an operator or NTP may set back.
+    /// Unix time, for versions and expiry. An operator or NTP may set it back.
     pub wall: UnixMillis,
 }
 

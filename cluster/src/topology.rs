@@ -1,22 +1,24 @@
-//! The topology: who belongs to the cluster, as a document that every node keeps and that merges.
+//! The topology: the cluster's membership and metadata, replicated to every node as a state-based CRDT.
 //!
-//! Merging takes the latest [plan](Plan), which the owners have decided, and otherwise what was said last: the greatest entry,
-//! [order](Order) and [lapse](Lapse) of each member and the greatest horizon of each database. So it commutes, associates and
-//! is idempotent: however documents travel, nodes that have seen the same ones agree.
+//! Merging keeps the latest [plan](Plan), which the owners decide by Paxos. It also keeps the greatest entry,
+//! [operator directive](Order) and [expiry](Lapse) of each member, and the greatest flush version of each
+//! database. Merging is therefore commutative, associative and idempotent: nodes that have received the same
+//! topologies agree, regardless of order.
 //!
 //! ```text
 //! format: u8 = 4 | cluster id: u128 | cluster name: text
-//! epoch, routed since: u64 | layout | change: option of { step: u8 | layout | given up: u16 × u64 }
+//! epoch, routed since: u64 | layout | transition: option of { step: u8 | layout | dead owners: u16 × u64 }
 //!   layout: replication factor: u8 | owners: u16 × { id, disk: u64 | rack: option of text | vnodes: u32 | tokens: u64 }
-//! members: u16 × { id, incarnation, revision, disk: u64 | client address | peer address
+//! members: u16 × { id, incarnation, revision, disk: u64 | client address | TLS port: u16 | peer address
 //!                  | rack: option of text | vnodes: u32 | build: text }
-//! orders: option of { hlc, node: u64 | replication factor: u8 }
+//! directives: option of { hlc, node: u64 | replication factor: u8 }
 //!         u16 × { id, hlc, node: u64 | own: u8 = 0, rack: option of text, vnodes: u32; leave: u8 = 1, dead: 2 }
-//! horizons: u16 × { database: u8 | hlc, node: u64 }
-//! lapses: u16 × { id, incarnation, returned: u64 }
+//! flush versions: u16 × { database: u8 | hlc, node: u64 }
+//! expired members: u16 × { id, incarnation, returned: u64 }
 //! ```
-//! Integers are little-endian; a text is its length (u16) and its bytes; an address a text and a port (u16); an
-//! option a byte 0, or 1 and the item. Lists ascend by their first field.
+//! Integers are little-endian. A text is a length (u16) followed by its bytes. An address is a text and a
+//! port (u16). An option is the byte 0, or the byte 1 followed by the item. Lists are sorted by their first
+//! field.
 
 mod databases;
 mod lapse;
@@ -38,102 +40,102 @@ pub use self::plan::{Change, Layout, Plan, Rings, Share, Step};
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_text};
 
-/// The most members of a cluster, those that left included.
+/// Maximum number of members, including those that have left.
 pub const MEMBERS_MAX: usize = 10_000;
-/// The most bytes of a cluster's name.
+/// Maximum length of a cluster name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
-/// The greatest replication factor.
+/// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u8 = 7;
 
 const FORMAT: u8 = 4;
 
-/// What a cluster is and who belongs to it.
+/// A cluster's identity, membership and ring assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// Random, chosen when the cluster formed; never zero. Keeps two clusters from merging by accident.
+    /// A random, nonzero ID chosen at bootstrap. Prevents two clusters from merging by accident.
     pub cluster_id: u128,
-    /// The configured name, for people.
+    /// The configured, human-readable name.
     pub cluster_name: String,
-    /// Who owns the ring, and what it is turning into.
+    /// The current ring assignment and any transition in progress.
     pub plan: Plan,
-    /// Everyone who belongs or belonged to the cluster.
+    /// All current and former members.
     pub members: BTreeMap<NodeId, Member>,
-    /// What operators want of the ring.
+    /// Operator directives: the desired state of the ring.
     pub orders: Orders,
-    /// For each flushed database the version at and below which its rows are deleted.
+    /// The flush version of each flushed database. Rows at or below it are deleted.
     pub horizons: BTreeMap<u8, Version>,
-    /// The members whose data has lapsed at some time.
+    /// The members that have expired at some time.
     pub lapses: BTreeMap<NodeId, Lapse>,
 }
 
-/// What a merge changed.
+/// The parts of a topology that a merge or update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// Some member's entry: an address, an incarnation.
+    /// A member's entry, such as its address or incarnation.
     pub members: bool,
     /// The plan.
     pub plan: bool,
-    /// An order.
+    /// An operator directive.
     pub orders: bool,
-    /// A deletion horizon.
+    /// A flush version.
     pub horizons: bool,
-    /// A lapse.
+    /// A member's expiry.
     pub lapses: bool,
 }
 
 impl Changed {
-    /// Whether anything changed: the document is then to be persisted and passed on.
+    /// Whether anything changed. If so, the caller must persist and propagate the topology.
     #[must_use]
     pub const fn any(self) -> bool {
         self.members || self.plan || self.orders || self.horizons || self.lapses
     }
 }
 
-/// Why a document or a member is refused.
+/// Why a topology or a member is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TopologyError {
     /// The other node belongs to another cluster.
     #[error("the peer belongs to cluster {theirs:032x}, this node to {ours:032x}")]
     OtherCluster {
-        /// This node's cluster id.
+        /// This node's cluster ID.
         ours: u128,
-        /// The other's.
+        /// The peer's cluster ID.
         theirs: u128,
     },
-    /// The same cluster id under another name.
+    /// The cluster IDs match, but the names differ.
     #[error("the peer's cluster is named {theirs:?}, ours {ours:?}")]
     OtherName {
         /// This node's cluster name.
         ours: String,
-        /// The other's.
+        /// The peer's cluster name.
         theirs: String,
     },
     /// The cluster would have more than [`MEMBERS_MAX`] members.
     #[error("a cluster has at most {MEMBERS_MAX} members")]
     TooManyMembers,
-    /// A node asks for the seat of a member that left.
+    /// A node requested admission under the ID of a member that has left.
     #[error("node {id} was a member and has left; a node that comes back needs a new id")]
     IdTaken {
-        /// The id.
+        /// The node ID.
         id: NodeId,
     },
-    /// The node is no member.
+    /// The node is not a member.
     #[error("node {id} is not a member")]
     NotAMember {
-        /// The id.
+        /// The node ID.
         id: NodeId,
     },
-    /// The member's entry has parts out of bounds.
+    /// The member's entry has a field that is out of bounds.
     #[error("node {id} describes itself with values out of bounds")]
     InvalidMember {
-        /// The id.
+        /// The node ID.
         id: NodeId,
     },
-    /// The bytes are no topology.
+    /// The bytes are not a valid topology.
     #[error("malformed topology")]
     Malformed,
-    /// The bytes are a topology of a format that this version of Gyre does not know.
+    /// The topology has a format that this version of Gyre does not support.
     #[error("topology format {found} is not supported, only {FORMAT}")]
     UnsupportedFormat {
         /// The format found.
@@ -148,7 +150,7 @@ impl From<Malformed> for TopologyError {
 }
 
 impl Topology {
-    /// The document of a cluster that forms with `members`, all of which own their part.
+    /// Creates the initial topology of a cluster, in which `members` own the ring.
     #[must_use]
     pub fn form(
         cluster_id: u128,
@@ -177,11 +179,12 @@ impl Topology {
         }
     }
 
-    /// Takes over what `other` knows better: the latest plan, of each member the greatest (incarnation, revision) and the latest
-    /// order, of each database the greatest horizon. Commutes, associates, is idempotent.
+    /// Merges `other` into this topology, as described in the [module](self). Member entries are compared by
+    /// (incarnation, revision).
     ///
     /// # Errors
-    /// If `other` is of another cluster or name, or there would be too many members. Nothing changes then.
+    /// If `other` has a different cluster ID or name, or the result would have too many members. Nothing
+    /// changes in that case.
     pub fn merge(&mut self, other: &Topology) -> Result<Changed, TopologyError> {
         self.check_same_cluster(other)?;
         let added = other.members.keys().filter(|id| !self.members.contains_key(id)).count();
@@ -205,16 +208,16 @@ impl Topology {
         Ok(changed)
     }
 
-    /// Admits a node that holds no data of this cluster: as Joining; or, if it is an owner that has lost its disk, back to its
-    /// seat, of which it then is a later incarnation. Asking twice changes nothing.
+    /// Admits a node that holds no data of this cluster. A new node is admitted as Joining. An owner that has
+    /// lost its disk regains its membership under a higher incarnation. Idempotent.
     ///
-    /// Who asks for the seat of an owner must ask for a later incarnation than the seat's; otherwise nothing changes, and the
-    /// document tells it which one that is. So whatever the lost disk had written under the seat's name, nothing that is
-    /// made after it has the same incarnation.
+    /// A returning owner must present an incarnation higher than the recorded one. Otherwise nothing changes,
+    /// and the node learns the recorded incarnation from the topology. New writes thus never share an
+    /// incarnation with writes from the lost disk.
     ///
     /// # Errors
-    /// [`TopologyError::IdTaken`] if a member of its id has left. [`TopologyError::TooManyMembers`],
-    /// [`TopologyError::InvalidMember`].
+    /// [`TopologyError::IdTaken`] if a member with this ID has left. Also [`TopologyError::TooManyMembers`]
+    /// and [`TopologyError::InvalidMember`].
     pub fn admit(&mut self, member: &Member) -> Result<Changed, TopologyError> {
         let id = member.id;
         if !member.is_valid() {
@@ -230,14 +233,14 @@ impl Topology {
             _ => {}
         }
         let mut changed = Changed::default();
-        // It holds nothing.
+        // The node's disk is empty, so it gets a new disk ID.
         self.put(&Member { disk: member.incarnation, ..member.clone() }, &mut changed);
         changed.lapses = self.return_empty(id, member.incarnation);
         Ok(changed)
     }
 
-    /// A member's process has started again: takes over what it says of itself from `current`. Its disk is the one that is
-    /// known, or a later one.
+    /// Updates a member's entry from `current` after its process has restarted. The incarnation and disk ID
+    /// never decrease.
     ///
     /// # Errors
     /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].
@@ -260,7 +263,7 @@ impl Topology {
         Ok(changed)
     }
 
-    /// Moves the deletion horizon of database `db` forward to `horizon`. Answers whether it was behind.
+    /// Raises the flush version of database `db` to `horizon`. Returns whether it changed.
     pub fn raise_horizon(&mut self, db: u8, horizon: Version) -> bool {
         let is_behind = self.horizon(db) < horizon;
         if is_behind {
@@ -269,34 +272,34 @@ impl Topology {
         is_behind
     }
 
-    /// Moves the deletion horizon of each of `databases` forward to `horizon`.
+    /// Raises the flush version of each of `databases` to `horizon`.
     pub fn raise_horizons(&mut self, databases: Databases, horizon: Version) {
         for db in databases.iter() {
             self.raise_horizon(db, horizon);
         }
     }
 
-    /// The deletion horizon of database `db`: [`Version::ZERO`] if it was never flushed.
+    /// The flush version of database `db`, or [`Version::ZERO`] if it was never flushed.
     #[must_use]
     pub fn horizon(&self, db: u8) -> Version {
         self.horizons.get(&db).copied().unwrap_or_default()
     }
 
-    /// The deletion horizons of all databases up to the last one that was flushed, by database.
+    /// The flush versions, indexed by database, up to the highest database that was flushed.
     #[must_use]
     pub fn horizons_by_database(&self) -> Vec<Version> {
         let last = self.horizons.keys().next_back().copied();
         last.map_or_else(Vec::new, |last| (0..=last).map(|db| self.horizon(db)).collect())
     }
 
-    /// A hash of the whole document: equal on nodes that agree.
+    /// A hash of the whole topology, equal on nodes that agree.
     #[must_use]
     pub fn digest(&self) -> u64 {
         // The low half of the hash.
         u64::try_from(murmur3_128(&self.encode()) & u128::from(u64::MAX)).unwrap_or_default()
     }
 
-    /// The document as bytes, for disk and peers. Equal documents have equal bytes.
+    /// Encodes the topology for disk and peers. The encoding is canonical: equal topologies have equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT];
@@ -317,7 +320,7 @@ impl Topology {
         out
     }
 
-    /// Reads a document, all of `bytes`.
+    /// Decodes a topology that occupies all of `bytes`.
     ///
     /// # Errors
     /// [`TopologyError::UnsupportedFormat`], [`TopologyError::Malformed`].
@@ -362,7 +365,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Keeps the greater of `member` and what is known of it.
+    /// Keeps the greater of `member` and its existing entry.
     fn put(&mut self, member: &Member, changed: &mut Changed) {
         match self.members.entry(member.id) {
             Entry::Vacant(vacant) => {

@@ -1,11 +1,12 @@
-//! What clients keep copies of (`CLIENT TRACKING`), and which of these have had their time.
+//! The invalidation table for client-side caching (`CLIENT TRACKING`): which clients cache which keys, and
+//! which entries are stale.
 //!
-//! A key is entered before it is read, so that no change is missed meanwhile. A reader is told once that its copy is old; when it reads
-//! the key again it is told again, as in Redis. What changes through this node its own clients say, all else the
-//! [control plane](crate::control) hears.
+//! A key is registered before it is read, so that a concurrent write cannot be missed. As in Redis, a client
+//! receives one invalidation, and another only after it has read the key again. Local clients report the
+//! writes that go through this node, and the [control plane](crate::control) reports all others.
 //!
-//! Who listens to prefixes (`BCAST`) is told whenever a replica has stored a change. To tell of the first alone would not do: a read may
-//! still be answered by the others then.
+//! A client that tracks prefixes (`BCAST`) is notified each time a replica stores a write. Notifying it only
+//! for the first replica would not be enough, because the others may still serve the old value at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -14,22 +15,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use gyre_storage::{Change, Hlc, KeyRef, Record, UnixMillis, Version};
 
-/// How old a copy may be unless an operator says otherwise.
+/// Default bound on the staleness of a client-side cache entry.
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
-/// Changes that would cause more invalidations at once invalidate everything instead.
+/// A batch of writes that would cause more invalidations than this invalidates everything instead.
 const INVALIDATIONS_MAX: usize = 1 << 20;
-/// Newer than anything.
+/// A sentinel version that is newer than any real one.
 pub const UNKNOWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
-/// A connection whose client keeps copies. The shell chooses the numbers.
+/// Identifies a connection whose client caches keys. The caller assigns the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reader(pub u128);
 
-/// Who is to forget what.
+/// An invalidation for one client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outdated {
     pub reader: Reader,
-    /// The name of the key; `None`: all that it keeps.
+    /// The key to invalidate, or `None` for the client's whole cache.
     pub key: Option<Bytes>,
     /// The database of the key, if the reader is notified because of a prefix (`BCAST`) and may never have read it.
     pub broadcast_db: Option<u8>,
@@ -47,59 +48,60 @@ impl Outdated {
     }
 }
 
-/// What is heard of changes.
+/// A batch of write notifications from the control plane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// `None`: any key may have changed.
+    /// The writes, or `None` if any key may have changed.
     pub changes: Option<Vec<Change>>,
-    /// Whether all further changes will be heard of in time.
+    /// Whether all further writes will be reported within the staleness bound.
     pub is_informed: bool,
 }
 
-/// See the [module](self).
+/// The tracking table of one node. See the [module](self).
 #[derive(Debug, Default)]
 pub struct Copies {
-    /// By [`KeyRef::hash64`].
+    /// The tracked entries, keyed by [`KeyRef::hash64`] and client.
     copies: BTreeMap<(u64, Reader), Copy>,
     expiring: BTreeSet<(UnixMillis, u64, Reader)>,
-    /// Who is told of every key that begins with one of these, read or not.
+    /// The `BCAST` prefixes of each client, which is notified of every matching key whether or not it has
+    /// read it.
     prefixes: BTreeMap<Reader, Vec<Vec<u8>>>,
-    /// Whether changes are heard of in time. While they are not nothing may be kept.
+    /// Whether writes are being reported in time. While they are not, clients must not cache anything.
     is_informed: bool,
 }
 
 #[derive(Debug)]
 struct Copy {
     name: Vec<u8>,
-    /// How many reads are under way.
+    /// Number of reads in flight.
     reads: usize,
-    /// The newest change since the first of them began.
+    /// The version of the newest write since the first of those reads began.
     changed: Version,
-    /// What the reader has.
+    /// The value that the client has cached, if any.
     held: Option<Held>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Held {
-    /// It has seen all changes up to here.
+    /// The cached value reflects all writes up to this version.
     version: Version,
     expiry: Option<UnixMillis>,
 }
 
 impl Copies {
-    /// Of how many keys there are how many copies. Looks at all of them.
+    /// The number of distinct tracked keys, and the number of entries. Scans the whole table.
     pub fn count(&self) -> (usize, usize) {
         let hashes = self.copies.keys().map(|(hash, _)| hash);
         let repeated = hashes.clone().zip(hashes.skip(1)).filter(|(one, next)| one == next).count();
         (self.copies.len() - repeated, self.copies.len())
     }
 
-    /// To how many different prefixes readers listen.
+    /// The number of distinct tracked prefixes.
     pub fn count_prefixes(&self) -> usize {
         self.prefixes.values().flatten().collect::<BTreeSet<_>>().len()
     }
 
-    /// From now on `reader` is told of every key that begins with one of `prefixes`, in the place of those that it had.
+    /// Replaces the `BCAST` prefixes of `reader` with `prefixes`.
     pub fn listen(&mut self, reader: Reader, prefixes: Vec<Vec<u8>>) {
         if prefixes.is_empty() {
             self.prefixes.remove(&reader);
@@ -108,30 +110,36 @@ impl Copies {
         }
     }
 
-    /// Whether what is read now may be kept.
+    /// Whether clients may currently cache the values that they read.
     pub fn is_informed(&self) -> bool {
         self.is_informed
     }
 
-    /// `reader` begins to read `key`; [`Copies::read`] must follow. If there are `copies_max` already another one is outdated.
+    /// Registers the start of a read of `key` by `reader`. A call to [`Copies::read`] must follow.
+    ///
+    /// If the table already has `copies_max` entries, another entry is evicted and its invalidation is
+    /// returned.
     pub fn begin(&mut self, key: KeyRef<'_>, reader: Reader, copies_max: usize) -> Option<Outdated> {
         let id = (key.hash64(), reader);
         let is_full = self.copies.len() >= copies_max;
         let changed = if self.is_informed { Version::ZERO } else { UNKNOWN };
         let new = || Copy { name: key.key.to_vec(), reads: 0, changed, held: None };
         self.copies.entry(id).or_insert_with(new).reads += 1;
-        // Hashes are random, and so is whose comes next.
+        // Hashes are random, so evicting the next entry is random eviction.
         let next = || self.copies.range((Excluded(id), Unbounded)).next().or(self.copies.first_key_value());
         let surplus = is_full.then(next).flatten().map(|(&id, _)| id);
         surplus.and_then(|id| self.hold(id, None))
     }
 
-    /// `reader` has read `record`, and is about to be told; `None`: it could not. `false`: it must not keep that, since the key may have
-    /// changed meanwhile.
+    /// Completes a read before its reply is sent. `record` is `None` if the read failed.
+    ///
+    /// Returns `false` if the client must not cache the result, because the key may have changed during the
+    /// read.
     #[must_use]
     pub fn read(&mut self, key_hash: u64, reader: Reader, record: Option<&Record>, now: UnixMillis) -> bool {
         let Some(copy) = self.copies.get_mut(&(key_hash, reader)) else { return false };
-        // A cell of one actor may be newer than what was not seen of another.
+        // Only a plain record has a version that covers all earlier writes. One actor's cell may be newer
+        // than an unseen write by another.
         let version = record.filter(|record| record.is_plain()).map_or(Version::ZERO, Record::base);
         let is_fresh = record.is_some() && (copy.changed == Version::ZERO || copy.changed <= version);
         copy.reads = copy.reads.saturating_sub(1);
@@ -145,14 +153,15 @@ impl Copies {
         is_fresh
     }
 
-    /// Takes in what was heard, and that it is `now`.
+    /// Applies a batch of write notifications and the expiries up to `now`, and returns the resulting
+    /// invalidations.
     pub fn hear(&mut self, heard: &Heard, now: UnixMillis) -> Vec<Outdated> {
         self.is_informed = heard.is_informed;
         let Some(changes) = &heard.changes else { return self.outdate_all() };
         let changes = changes.iter().map(|Change { db, key, version }| (KeyRef::new(*db, key), *version));
         let mut outdated = self.changed_many(changes);
         if !self.is_informed {
-            // Nobody knows what these have read meanwhile.
+            // The table does not know which keys `BCAST` clients have read in the meantime.
             outdated.extend(self.prefixes.keys().map(|&reader| Outdated::all(reader)));
         }
         while let Some(&(at, key_hash, reader)) = self.expiring.first()
@@ -163,7 +172,7 @@ impl Copies {
         outdated
     }
 
-    /// As [`Copies::changed`] for each of `changes`, with a bound on the length of the result.
+    /// Calls [`Copies::changed`] for each of `changes`, and bounds the number of invalidations returned.
     pub fn changed_many<'a>(
         &mut self,
         changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
@@ -181,7 +190,7 @@ impl Copies {
         outdated
     }
 
-    /// `key` has a row of `version` now.
+    /// Reports a write to `key` at `version`, and returns the resulting invalidations.
     pub fn changed(&mut self, key: KeyRef<'_>, version: Version) -> Vec<Outdated> {
         let hash = key.hash64();
         let ids = (hash, Reader(u128::MIN))..=(hash, Reader(u128::MAX));
@@ -205,7 +214,7 @@ impl Copies {
         outdated
     }
 
-    /// Any key may have changed.
+    /// Invalidates all entries, because any key may have changed.
     pub fn outdate_all(&mut self) -> Vec<Outdated> {
         let readers = self.copies.keys().map(|(_, reader)| reader).chain(self.prefixes.keys());
         let readers: BTreeSet<Reader> = readers.copied().collect();
@@ -217,7 +226,8 @@ impl Copies {
         readers.into_iter().map(Outdated::all).collect()
     }
 
-    /// The reader has `held` of this key now. Answers what it had, if it had any.
+    /// Sets the client's cached value for a key to `held`. Returns an invalidation for the previous value, if
+    /// there was one.
     fn hold(&mut self, id: (u64, Reader), held: Option<Held>) -> Option<Outdated> {
         let copy = self.copies.get_mut(&id)?;
         let before = std::mem::replace(&mut copy.held, held);
@@ -257,7 +267,7 @@ mod tests {
         copies
     }
 
-    /// Reader `reader` reads what is of `clock`, while `meanwhile` happens.
+    /// Has `reader` read the record with timestamp `clock`, and runs `meanwhile` during the read.
     fn read(copies: &mut Copies, reader: u128, clock: u64, meanwhile: impl FnOnce(&mut Copies)) -> bool {
         copies.begin(KEY, Reader(reader), 100);
         meanwhile(copies);
@@ -288,7 +298,7 @@ mod tests {
         assert!(read(copies, 1, 6, has_changed(6)), "it is what was read");
         assert!(!read(copies, 2, 6, |copies| assert_eq!(copies.outdate_all().len(), 2)));
         assert_eq!(copies.count(), (0, 0));
-        // One read begins before the change, and ends after another has begun.
+        // One read starts before the write, and finishes after a second read has started.
         copies.begin(KEY, Reader(1), 100);
         assert_eq!(copies.changed(KEY, version(7)), []);
         assert!(read(copies, 1, 7, |_| ()));

@@ -1,14 +1,15 @@
-//! Reading and writing the bytes of the cluster's own documents and handshakes: little-endian, bounded, no panics.
+//! Encoding primitives for the cluster's metadata records and handshakes. Little-endian and bounded, and
+//! decoding never panics.
 
 use gyre_storage::varint;
 pub(crate) use gyre_storage::varint::{length as varint_bytes, put as put_varint};
 
-/// The bytes are not what they should be: how every decoder of this crate refuses damaged or hostile input.
+/// The error with which every decoder in this crate rejects corrupt or hostile input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed bytes")]
 pub struct Malformed;
 
-/// What is left of some bytes.
+/// A cursor over the remaining input.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
 }
@@ -44,19 +45,19 @@ impl<'a> Reader<'a> {
         self.array().map(u128::from_le_bytes)
     }
 
-    /// An integer as [`put_varint`] wrote it.
+    /// Reads an integer written by [`put_varint`].
     pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
         let (value, rest) = varint::take(self.bytes).ok_or(Malformed)?;
         self.bytes = rest;
         Ok(value)
     }
 
-    /// All that is left.
+    /// Consumes all remaining bytes.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.bytes)
     }
 
-    /// The next `length` bytes.
+    /// Consumes the next `length` bytes.
     pub(crate) fn bytes(&mut self, length: usize) -> Result<&'a [u8], Malformed> {
         let (bytes, rest) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
         self.bytes = rest;
@@ -71,7 +72,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A text of at most `bytes_max` bytes, as [`put_text`] wrote it.
+    /// Reads a string of at most `bytes_max` bytes written by [`put_text`].
     pub(crate) fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
         let length = usize::from(self.u16()?);
         let (text, rest) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
@@ -82,7 +83,8 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(text).map(str::to_owned).map_err(|_| Malformed)
     }
 
-    /// A list of at most `count_max` items, as [`put_count`] introduced it. Allocates as the items arrive.
+    /// Reads a list of at most `count_max` items, prefixed by [`put_count`]. Allocates only as items are
+    /// decoded.
     pub(crate) fn list<T>(
         &mut self,
         count_max: usize,
@@ -95,7 +97,7 @@ impl<'a> Reader<'a> {
         (0..count).map(|_| item(self)).collect()
     }
 
-    /// An item that may be missing, as [`put_option`] wrote it.
+    /// Reads an optional item written by [`put_option`].
     pub(crate) fn option<T>(
         &mut self,
         item: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
@@ -103,25 +105,25 @@ impl<'a> Reader<'a> {
         if self.bool()? { item(self).map(Some) } else { Ok(None) }
     }
 
-    /// Refuses bytes after the end.
+    /// Fails if any bytes remain.
     pub(crate) fn end(&self) -> Result<(), Malformed> {
         if self.bytes.is_empty() { Ok(()) } else { Err(Malformed) }
     }
 }
 
-/// Appends a text of at most 65,535 bytes; the owners of texts bound them far below.
+/// Appends a length-prefixed string of at most 65,535 bytes. Callers enforce much lower limits.
 pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
     put_count(out, text.len());
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Appends how many items follow: at most 65,535; the owners of lists bound them below.
+/// Appends an item count of at most 65,535. Callers enforce lower limits.
 pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
     let count = u16::try_from(count).expect("lists and texts are bounded where they are made");
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Appends an item that may be missing.
+/// Appends an optional item.
 pub(crate) fn put_option<T>(out: &mut Vec<u8>, item: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
     out.push(u8::from(item.is_some()));
     if let Some(item) = item {

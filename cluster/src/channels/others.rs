@@ -1,4 +1,4 @@
-//! What other nodes have told of their clients.
+//! The subscriptions that other nodes have announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
@@ -9,23 +9,23 @@ use super::{Audience, Kind, Name, Route, Step, Topic};
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 
-/// The worker that has a link, and the link, by which another node tells.
+/// Identifies an incoming stream of announcements: the index of the local worker, and its link.
 pub type Source = (usize, LinkId);
 
 #[derive(Default)]
 pub(super) struct Others {
     sources: BTreeMap<Source, Told>,
-    /// How many clients listen, by who has told.
+    /// Subscriber counts by topic and source.
     listening: BTreeMap<(Topic, Source), i64>,
-    /// Nodes that may have listeners of which nobody has told here.
+    /// Nodes that may have subscribers that were not announced to this node.
     unknown: Vec<NodeId>,
 }
 
-/// What has come by one link.
+/// The announcements received over one link.
 struct Told {
     from: NodeId,
     topics: BTreeSet<Topic>,
-    /// The epoch of the ring by which all was told, the worker that has told, and how many its node has.
+    /// Set by a completed resync: its ring epoch, the sending worker, and the sender's number of workers.
     complete: Option<(u64, u16, u16)>,
 }
 
@@ -62,7 +62,7 @@ impl Others {
         }
     }
 
-    /// Looks which nodes have not told everything by the ring of `route`.
+    /// Recomputes the nodes that have not completed a resync for the epoch of `route`.
     pub(super) fn look_who_is_unknown(&mut self, route: &Route) {
         let mut complete = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
         for told in self.sources.values() {
@@ -86,12 +86,12 @@ impl Others {
         self.unknown.iter().copied()
     }
 
-    /// The nodes that have told anything.
+    /// The nodes that have announced anything.
     pub(super) fn linked(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.sources.values().map(|told| told.from)
     }
 
-    /// How many clients listen to `topic` itself.
+    /// The number of remote subscribers of exactly `topic`.
     pub(super) fn count(&self, topic: &Topic) -> usize {
         self.of(topic).map(|(_, count)| count).sum()
     }
@@ -106,7 +106,7 @@ impl Others {
         (from, usize::try_from(count).unwrap_or(0))
     }
 
-    /// All patterns, with who has told of them.
+    /// All patterns, each with its source and subscriber count.
     fn all_patterns(&self) -> impl Iterator<Item = (&Name, &Source, i64)> {
         let first = (Topic::Pattern(Name::default()), FIRST);
         self.listening.range((Included(first), Unbounded)).filter_map(
@@ -121,7 +121,7 @@ impl Others {
         self.all_patterns().map(|(pattern, ..)| Name::clone(pattern))
     }
 
-    /// Adds the nodes that have listeners, and how many.
+    /// Adds the nodes that have matching subscribers, and their subscriber counts, to `audience`.
     pub(super) fn add_to(&self, audience: &mut Audience, kind: Kind, channel: &[u8]) {
         let topic = Topic::new(kind, channel);
         let mut add = |(node, count)| {
@@ -129,7 +129,7 @@ impl Others {
             audience.clients += count;
         };
         self.of(&topic).for_each(&mut add);
-        // Many nodes have the same patterns, and these stand together.
+        // Many nodes have the same patterns. Equal patterns are adjacent, so each is matched only once.
         let mut last: Option<(&Name, bool)> = None;
         for (pattern, source, count) in self.all_patterns().filter(|_| kind == Kind::Channel) {
             let known = last.filter(|(known, _)| *known == pattern);

@@ -1,4 +1,4 @@
-//! What the clients of this node listen to.
+//! The subscriptions of this node's clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,9 @@ use gyre_collections::glob;
 use super::{ByKind, Full, Kind, Listeners, Name};
 use crate::tracking::Reader;
 
-/// What all subscriptions of a node may take, as they are counted here.
+/// Limit on the accounted size of all subscriptions of a node.
 const BYTES_MAX: usize = 256 << 20;
-/// What one takes beside its name.
+/// Accounted size of one subscription, excluding its name.
 const SUBSCRIPTION_BYTES: usize = 128;
 
 #[derive(Default)]
@@ -88,7 +88,7 @@ impl Own {
             .collect()
     }
 
-    /// Shows each name with who listens to it.
+    /// Visits each name with its subscribers.
     pub(super) fn each(&self, mut visit: impl FnMut(Kind, &[u8], &BTreeSet<Reader>)) {
         for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
             self.listeners.of(kind).iter().for_each(|(name, readers)| visit(kind, name, readers));

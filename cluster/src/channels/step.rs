@@ -1,32 +1,32 @@
-//! What nodes say to each other about channels, and its encoding.
+//! Pub/sub messages between nodes, and their encoding.
 
 use gyre_storage::varint;
 
 use super::{Kind, Name, Topic};
 use crate::wire::{Malformed, Reader, put_varint};
 
-/// One thing that a node tells or asks another.
+/// A pub/sub announcement or request from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// All that this link has told is void.
+    /// Starts a resync: discard all earlier announcements on this link.
     Anew,
-    /// So many more clients of this worker listen to a name, or fewer.
+    /// The sending worker's subscriber count for `topic` has changed by `change`.
     Listen { topic: Topic, change: i32 },
-    /// All is told by the ring of this epoch that worker `worker`, one of `workers`, has to tell.
+    /// Ends a resync: `worker`, one of `workers`, has announced everything that the ring of `epoch` requires.
     Complete { epoch: u64, worker: u16, workers: u16 },
-    /// Answer when you have taken in all that was told before: with [`Answer::Done`].
+    /// A barrier: reply with [`Answer::Done`] after applying all earlier announcements.
     Confirm,
-    /// Send the message to all who listen. Answered by [`Answer::Number`], of clients.
+    /// Forward the message to all subscribers. The reply is [`Answer::Number`], the number of recipients.
     Publish { kind: Kind, channel: &'a [u8], message: &'a [u8] },
-    /// Give the message to your clients that listen. If an answer is wanted it is [`Answer::Done`].
+    /// Deliver the message to local subscribers. The reply, if requested, is [`Answer::Done`].
     Deliver { kind: Kind, channel: &'a [u8], message: &'a [u8] },
-    /// How many clients listen to this name? Answered by [`Answer::Number`].
+    /// Requests the subscriber count of `name`. The reply is [`Answer::Number`].
     Count { kind: Kind, name: &'a [u8] },
-    /// To which names that match the pattern do your clients listen? Answered by [`Answer::Names`].
+    /// Requests the receiver's subscribed names that match `pattern`. The reply is [`Answer::Names`].
     Names { kind: Kind, pattern: &'a [u8] },
 }
 
-/// What is answered to a [`Step`].
+/// The reply to a [`Step`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Done,
@@ -83,7 +83,7 @@ impl<'a> Step<'a> {
         out
     }
 
-    /// Reads the step that `bytes` are, all of them.
+    /// Decodes a step that occupies all of `bytes`.
     pub fn decode(bytes: &'a [u8]) -> Result<Step<'a>, Malformed> {
         let mut reader = Reader::new(bytes);
         let code = reader.u8()?;
@@ -134,7 +134,7 @@ impl Answer {
         }
     }
 
-    /// Reads the answer that `bytes` are, all of them.
+    /// Decodes a reply that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Answer, Malformed> {
         let mut reader = Reader::new(bytes);
         let answer = match reader.u8()? {

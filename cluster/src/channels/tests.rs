@@ -1,4 +1,4 @@
-//! Several nodes tell each other who listens, while links break and the ring changes.
+//! Tests subscription announcements among several nodes while links break and the ring changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, LazyLock};
@@ -16,13 +16,13 @@ const WORKERS: u16 = 2;
 const NAMES: [&str; 4] = ["a", "b", "ab", "{a}b"];
 const PATTERNS: [&str; 4] = ["*", "a*", "?b", "x*"];
 
-/// What a worker has told another node, and has not arrived.
+/// The in-flight announcements from one worker to another node.
 struct Link {
     id: LinkId,
     steps: VecDeque<Vec<u8>>,
 }
 
-/// Some nodes, and the links of their workers.
+/// A test cluster: the nodes and their workers' links.
 struct Bench {
     nodes: BTreeMap<NodeId, Channels>,
     links: BTreeMap<(NodeId, u16, NodeId), Link>,
@@ -30,7 +30,7 @@ struct Bench {
     last_link: u64,
 }
 
-/// Rings of other members each, with two replicas a slot.
+/// Rings with different members, each with two replicas per slot.
 static RINGS: LazyLock<[Arc<Ring>; 4]> = LazyLock::new(|| {
     [0, 1, 2, 3].map(|number| {
         let members = (1..=NODES).filter(|id| id % 4 != number).map(|id| RingMember::new(NodeId(id), 4));
@@ -62,7 +62,7 @@ impl Bench {
         bench
     }
 
-    /// Node `id` learns of ring `epoch`; each of its workers tells all anew.
+    /// Switches node `id` to the ring of `epoch`, and resyncs each of its workers.
     fn change_ring(&mut self, id: u64, epoch: u64) {
         let node = self.nodes.get_mut(&NodeId(id)).unwrap();
         if node.epoch() < epoch {
@@ -127,7 +127,7 @@ impl Bench {
         }
     }
 
-    /// The next step on some link arrives.
+    /// Delivers the next step on a link.
     fn arrive(&mut self, from: u64, worker: u16, to: u64) -> bool {
         let Some(link) = self.links.get_mut(&(NodeId(from), worker, NodeId(to))) else { return false };
         let Some(bytes) = link.steps.pop_front() else { return false };
@@ -136,7 +136,7 @@ impl Bench {
         true
     }
 
-    /// How many clients of each node get a message.
+    /// The expected number of recipients on each node.
     fn expected(&self, kind: Kind, channel: &str) -> BTreeMap<NodeId, usize> {
         let mut expected = BTreeMap::new();
         for (node, _, of, name) in &self.subscriptions {
@@ -154,7 +154,7 @@ impl Bench {
         expected
     }
 
-    /// Whoever listens, and from whom nothing is under way, gets what any replica publishes.
+    /// Checks that every node routes messages to each subscribed node that has no announcements in flight.
     fn check_nothing_is_missed(&self) {
         for (kind, name) in
             [Kind::Channel, Kind::Shard].into_iter().flat_map(|kind| NAMES.map(|name| (kind, name)))
@@ -175,7 +175,7 @@ impl Bench {
         }
     }
 
-    /// Once all is told a message goes to whoever listens, and to nobody else.
+    /// Checks that, once all announcements have arrived, messages go to exactly the nodes with subscribers.
     fn check_nothing_is_wasted(&mut self, epoch: u64) {
         (1..=NODES).for_each(|id| self.change_ring(id, epoch));
         let all = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to)));
@@ -208,7 +208,7 @@ fn kind_and_name() -> impl Strategy<Value = (Kind, &'static str)> {
     prop_oneof![of(Kind::Channel, NAMES), of(Kind::Pattern, PATTERNS), of(Kind::Shard, NAMES)]
 }
 
-/// What happens: a number that says what, two nodes, a client, and what it listens to.
+/// A test event: an action code, two nodes, a client, and a subscription.
 type Event = (u8, u64, u64, u8, (Kind, &'static str));
 
 fn event() -> impl Strategy<Value = Event> {

@@ -1,39 +1,47 @@
-//! The time that a node stamps and expires by: its own wall clock, unless the other members' say that it is wrong.
+//! Clock agreement by median vote. Determines the *cluster time* that a node uses for timestamps and expiry:
+//! its own wall clock, unless the other members' clocks outvote it.
 //!
-//! A wall clock may be set wrong, by hand or by a bad time server; the monotonic clock of a process is not. So the time
-//! is kept as an *offset* to the monotonic clock, and once a second it is asked whether the wall clock still is where
-//! the time says it is. It votes, and every member whose clock was measured lately votes; what each says is an offset,
-//! too. The median of the votes is where at least half of the clocks are on either side, so no minority of wrong clocks
-//! moves it beyond a right one (Lamport and Melliar-Smith, "Synchronizing Clocks in the Presence of Faults", 1985, use
-//! the mean of what is not too far off; a mean is moved by everyone). Then
+//! An operator or a bad time server can set a wall clock wrong, but not a process's monotonic clock. The
+//! cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the wall clock
+//! once a second. The local wall clock casts one vote, as does each recently measured member. Votes are
+//! offsets too. At least half of the votes lie on either side of the median, so a minority of wrong clocks
+//! cannot move it outside the range of the correct ones. (Lamport and Melliar-Smith, "Synchronizing Clocks in
+//! the Presence of Faults", 1985, use the mean after discarding outliers, but every remaining clock moves a
+//! mean.) Then:
 //!
-//! - if the wall clock is within the allowed drift of the median, the time is the wall clock, untouched;
-//! - if not, the time is the median, until the wall clock is right again.
+//! - If the wall clock is within the allowed drift of the median, the cluster time is the unmodified wall
+//!   clock.
+//! - Otherwise the cluster time is the median, until the wall clock is correct again.
 //!
-//! Between two moments at which that is asked, the time runs with the monotonic clock: a wall clock that jumps has no
-//! effect at all before the others have been heard about it.
+//! Between votes the cluster time advances with the monotonic clock, so a wall clock jump has no effect until
+//! it has been checked against the peers.
 //!
-//! **Ties.** Of an even number of votes there are two medians, and any offset between them has as many votes on either
-//! side. The one is taken that is nearest to the time so far. So a clock that jumps is outvoted even in a cluster of two:
-//! both nodes know by their monotonic clocks which of the two it was. A node that has just started has no time so far; what
-//! counts as that is the median of the times of peers that have one. If there is none, the lower median is taken, unless by
-//! that clock the node would have stamped the future before it stopped: then the higher one. So it is neither a clock that
-//! was set back, nor, of two that both are possible, the later one: what is stamped too early is overtaken, what is stamped
-//! too late stays.
+//! **Ties.** An even number of votes has two medians, and any offset between them splits the votes evenly.
+//! The node picks the offset nearest to its previous cluster time. A clock that jumps is thus outvoted even
+//! in a two-node cluster, because both nodes can tell from their monotonic clocks which one jumped.
 //!
-//! **Not everybody is heard.** The time moves by more than the allowed drift only if most members, not just most of those
-//! heard, have said so lately: two wrong clocks may be among the three that are heard of five. While fewer do, the time runs on with
-//! the monotonic clock, since it was agreed upon before. The only member of a cluster believes its wall clock at
-//! once: nobody else ever could confirm it.
+//! A node that has just started has no previous cluster time, and uses the median of its peers' cluster times
+//! instead. If no peer has one, it takes the lower median, unless the timestamps that it issued before the
+//! restart would then lie in the future, in which case it takes the higher. This rules out a clock that was
+//! set back, and prefers the earlier of two plausible clocks: a timestamp that is too early is superseded by
+//! later writes, whereas one that is too late keeps winning.
 //!
-//! **After the start** the node has no time until most members have been heard ([`VOTES_MAX`] are enough), or for
-//! [`SETTLE_MS_MAX`]. Until then it must not stamp.
+//! **Unreachable members.** The cluster time moves by more than the allowed drift only on recent votes from a
+//! majority of all members. A majority of the reachable ones is not enough: if three of five are reachable,
+//! two of those may be wrong. Without such a majority, the previously agreed time keeps advancing with the
+//! monotonic clock. A single-node cluster trusts its wall clock immediately, since no peer could ever confirm
+//! it.
 //!
-//! Peers vote by their wall clocks, not by their times: nodes that follow each other would go astray together.
+//! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
+//! majority ([`VOTES_MAX`] always suffice) or [`SETTLE_MS_MAX`] has elapsed.
 //!
-//! If the clocks of a majority were wrong, the time was wrong everywhere, and all have stamped by it. When these clocks
-//! are set back the hybrid clocks stay ahead of the time, of most members alike. [`Judgement::majority`] tells how far
-//! most of them are, so that nodes do not refuse each other for it.
+//! Peers vote with their wall clocks, not their cluster times. Otherwise nodes that follow each other could
+//! drift away together.
+//!
+//! If a majority's wall clocks were wrong, all nodes have issued timestamps from the wrong time. When those
+//! clocks are set back, most members' hybrid logical clocks (HLCs) remain ahead of the cluster time.
+//! [`Judgement::majority`] reports the HLC that a majority has reached, so that nodes do not reject each
+//! other's messages for drift.
 
 use std::collections::BTreeMap;
 
@@ -44,44 +52,47 @@ use crate::message::ClockReading;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// How often the wall clock is compared with the others', in milliseconds.
+/// Interval between clock votes, in milliseconds.
 pub const ROUND_MS: u64 = 1_000;
-/// How often while there is no time yet.
+/// Interval between clock votes until the node has a cluster time, in milliseconds.
 pub const SETTLING_ROUND_MS: u64 = 100;
-/// A node that starts waits so long for most members before it does with those it has heard, in milliseconds.
+/// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const SETTLE_MS_MAX: u64 = 3_000;
-/// So many votes are enough to begin with in a large cluster, the node's own included.
+/// Number of votes, including the node's own, that counts as a majority in a large cluster.
 pub const VOTES_MAX: usize = 9;
-/// How many peers are asked in a round, those first that were asked longest ago.
+/// Number of peers probed per round, least recently probed first.
 pub const ASKED_MAX: usize = 4;
-/// How many while there is no time yet.
+/// Number of peers probed per round until the node has a cluster time.
 pub const ASKED_SETTLING_MAX: usize = 16;
-/// Older measurements do not count, in milliseconds.
+/// Age beyond which a sample is discarded, in milliseconds.
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
-/// A clock that was wrong may be right again: only peers heard within this time can move the time far, in milliseconds.
+/// Maximum age of a sample that may move the cluster time by more than the allowed drift, in milliseconds. An
+/// older sample may show a wrong clock that has since been fixed.
 pub const FRESH_MS_MAX: u64 = 5_000;
-/// The durable mark that a hybrid clock starts from may be so far ahead of what was stamped, in milliseconds.
+/// How far the durable high-water mark, from which the HLC starts, may be ahead of the last timestamp, in
+/// milliseconds.
 const MARK_LEAD_MS_MAX: u64 = 1_000;
-/// A measurement that may be further off than half of the allowed drift tells nothing; but one that may be off by this
-/// much always does, in microseconds.
+/// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
+/// microseconds.
 const ERROR_US_USEFUL: u64 = 50_000;
 
-/// How this node's wall clock stands to those of the others.
+/// The state of this node's wall clock relative to its peers' clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClockState {
-    /// The node has started and has not compared it yet.
+    /// The node has started and has not yet compared its clock.
     #[default]
     Settling,
-    /// It is within the allowed drift of the others', or there are no others.
+    /// The clock is within the allowed drift of the median, or there are no peers.
     Agreed,
-    /// It is not; the time is that of the others.
+    /// The clock is outside the allowed drift, so the cluster time follows the peers.
     Outvoted,
-    /// It has jumped, and too few are heard to confirm it; the time goes on as before.
+    /// The clock has jumped and too few peers are reachable to confirm it, so the previous cluster time
+    /// continues.
     Unconfirmed,
 }
 
 impl ClockState {
-    /// Its name in reports.
+    /// The name used in status reports.
     pub const fn name(self) -> &'static str {
         match self {
             ClockState::Settling => "settling",
@@ -92,53 +103,53 @@ impl ClockState {
     }
 }
 
-/// What is to be done with the clock now.
+/// The result of a clock vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// The time minus the monotonic clock, in microseconds.
+    /// The cluster time minus the monotonic clock, in microseconds.
     pub offset_us: i64,
-    /// The time minus the wall clock, in microseconds: 0 unless the wall clock is not believed.
+    /// The cluster time minus the wall clock, in microseconds. Zero while the wall clock is trusted.
     pub correction_us: i64,
     pub state: ClockState,
-    /// How many clocks were compared, this node's own included.
+    /// Number of clocks compared, including this node's.
     pub votes: usize,
-    /// How far the hybrid clocks of most members are, as far as that is known: at least.
+    /// A lower bound on the HLC value that a majority of members has reached.
     pub majority: Hlc,
 }
 
-/// What is known of a peer's clock.
+/// The measured skew of a peer's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Skew {
     pub peer: NodeId,
-    /// How far its wall clock is ahead of this node's, in microseconds.
+    /// How far the peer's wall clock is ahead of this node's, in microseconds.
     pub ahead_us: i64,
-    /// How far that may be off, in microseconds.
+    /// Error bound of `ahead_us`, in microseconds.
     pub error_us: u64,
 }
 
 impl Skew {
-    /// Whether the clocks are more than `drift_ms_max` milliseconds apart, however bad the measurement.
+    /// Whether the skew exceeds `drift_ms_max` milliseconds even after allowing for measurement error.
     pub fn is_beyond(&self, drift_ms_max: u64) -> bool {
         self.ahead_us.unsigned_abs() > drift_ms_max.saturating_mul(1_000).saturating_add(self.error_us)
     }
 }
 
-/// Which time a node goes by. See the [module](self).
+/// A node's clock agreement state. See the [module](self).
 #[derive(Clone, Debug)]
 pub struct Agreement {
     drift_us_max: i64,
     started: MonoMicros,
     samples: BTreeMap<NodeId, Sample>,
-    /// The number of the last question to each peer.
+    /// Sequence number of the last probe sent to each peer.
     asked: BTreeMap<NodeId, u64>,
     questions: u64,
-    /// The time minus the monotonic clock; `None` before there is one.
+    /// The cluster time minus the monotonic clock, or `None` until there is a cluster time.
     offset_us: Option<i64>,
     judgement: Judgement,
 }
 
 impl Agreement {
-    /// Nothing known; the process has started at `now`. Clocks may differ by `drift_ms_max`.
+    /// Creates the state of a process that started at `now`. `drift_ms_max` is the allowed clock drift.
     pub fn new(drift_ms_max: u64, now: MonoMicros) -> Agreement {
         Agreement {
             drift_us_max: signed(drift_ms_max.saturating_mul(1_000)),
@@ -151,12 +162,12 @@ impl Agreement {
         }
     }
 
-    /// Whether the node has a time, and may stamp by it.
+    /// Whether the node has a cluster time and may issue timestamps.
     pub fn is_settled(&self) -> bool {
         self.offset_us.is_some()
     }
 
-    /// Which of `reachable` are to be asked in this round.
+    /// Selects the peers in `reachable` to probe in this round.
     pub fn ask(&mut self, reachable: &[NodeId]) -> Vec<NodeId> {
         let count = if self.is_settled() { ASKED_MAX } else { ASKED_SETTLING_MAX };
         let mut peers: Vec<NodeId> = reachable.to_vec();
@@ -169,7 +180,8 @@ impl Agreement {
         peers
     }
 
-    /// `peer` has answered at `now` what it was asked at `asked_at`: `reading`, in a message stamped `hlc`.
+    /// Records the reply from `peer` to a probe sent at `asked_at`. The reply arrived at `now` with `reading`
+    /// and the timestamp `hlc`.
     pub fn answered(
         &mut self,
         peer: NodeId,
@@ -189,7 +201,8 @@ impl Agreement {
         self.samples.insert(peer, known);
     }
 
-    /// What is known of the peers' clocks, `wall_us` being this node's own, in microseconds since the Unix epoch.
+    /// The measured skew of each peer. `wall_us` is this node's wall clock, in microseconds since the Unix
+    /// epoch.
     pub fn skews(&self, now: MonoMicros, wall_us: u64) -> Vec<Skew> {
         let own = own_offset(now, wall_us);
         let skew = |(&peer, sample): (&NodeId, &Sample)| Skew {
@@ -200,13 +213,13 @@ impl Agreement {
         self.samples.iter().map(skew).collect()
     }
 
-    /// The last judgement.
+    /// The result of the last vote.
     pub fn judgement(&self) -> Judgement {
         self.judgement
     }
 
-    /// Compares the wall clock, which shows `wall_us`, with those of the other `members` (this node is one of them), and
-    /// finds the time. `hlc` is this node's hybrid clock.
+    /// Runs a vote between the local wall clock `wall_us` and the other members' clocks, and updates the
+    /// cluster time. `members` includes this node, and `hlc` is its hybrid logical clock.
     pub fn judge(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> Judgement {
         self.forget(now, members);
         let wall = own_offset(now, wall_us);
@@ -236,7 +249,7 @@ impl Agreement {
         self.asked.retain(|peer, _| members.contains(peer));
     }
 
-    /// Whether enough members were heard to have a time, or long enough was waited for them.
+    /// Whether enough members have voted to establish a cluster time, or the startup wait has elapsed.
     fn may_settle(&self, now: MonoMicros, members: usize) -> bool {
         let has_waited = now.micros_since(self.started) >= SETTLE_MS_MAX * 1_000;
         self.is_settled() || self.samples.len() + 1 >= most(members) || has_waited
@@ -269,20 +282,21 @@ impl Agreement {
         }
     }
 
-    /// Whether by a clock at `offset_us` this node has stamped the future before it started, so that it is wrong.
+    /// Whether a clock at `offset_us` must be wrong, because it is behind the timestamps that this node
+    /// issued before it restarted.
     fn is_before(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
         let stamped = own_offset(now, hlc.millis().saturating_sub(MARK_LEAD_MS_MAX).saturating_mul(1_000));
         offset_us < stamped.saturating_sub(self.drift_us_max)
     }
 
-    /// The median of the times of the peers that have one.
+    /// The median cluster time of the peers that have one.
     fn time_of_peers(&self) -> Option<i64> {
         let times = self.samples.values().filter_map(|sample| Some(sample.offset_us + sample.correction_us?));
         let times: Vec<i64> = times.collect();
         (!times.is_empty()).then(|| medians(times).0)
     }
 
-    /// The greatest value that the hybrid clocks of more than half of the members have reached, as far as known.
+    /// The highest HLC value that more than half of the members are known to have reached.
     fn majority(&self, hlc: Hlc, members: usize) -> Hlc {
         let mut clocks: Vec<Hlc> = self.samples.values().map(|sample| sample.hlc).chain([hlc]).collect();
         clocks.sort_unstable_by(|a, b| b.cmp(a));
@@ -290,7 +304,7 @@ impl Agreement {
     }
 }
 
-/// How many votes speak for all of `members`.
+/// The number of votes that counts as a majority of `members`.
 fn most(members: usize) -> usize {
     (members / 2 + 1).min(VOTES_MAX)
 }
@@ -299,7 +313,7 @@ fn own_offset(now: MonoMicros, wall_us: u64) -> i64 {
     signed(wall_us).saturating_sub(signed(now.0))
 }
 
-/// The lower and the upper median: the same if there is an odd number. Of none: zero.
+/// The lower and upper median. They are equal for an odd number of values, and zero for no values.
 fn medians(mut values: Vec<i64>) -> (i64, i64) {
     values.sort_unstable();
     let at = |index: usize| values.get(index).copied().unwrap_or_default();

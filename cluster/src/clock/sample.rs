@@ -1,37 +1,40 @@
-//! One peer's clock as this node has measured it.
+//! A measurement of one peer's clock, by Cristian's algorithm ("Probabilistic Clock Synchronization", 1989).
 //!
-//! A question says nothing of time; the answer carries the peer's clock. It was read somewhere between question and
-//! answer, so in the middle of the round trip give or take half of it, however unequal the two ways were (Cristian,
-//! "Probabilistic Clock Synchronization", 1989). Of several measurements the one of the shortest round trip says most
-//! until age has made it vaguer than a new one (as NTP's clock filter does, RFC 5905, section 10); a delay never makes
-//! what is known worse. But a new one that contradicts it shows that the clock was set, and replaces it.
+//! The probe carries no time, and the reply carries the peer's clock. The peer read its clock during the
+//! round trip, so the reading belongs to the midpoint, with an error of at most half the round trip however
+//! asymmetric the delays were.
+//!
+//! As in NTP's clock filter (RFC 5905, section 10), the sample with the shortest round trip is kept until age
+//! makes it less precise than a new one, so a delayed reply never degrades the estimate. However, a new
+//! sample that contradicts the old one shows that the clock was set, and replaces it.
 
 use gyre_storage::Hlc;
 
 use crate::message::ClockReading;
 use crate::time::MonoMicros;
 
-/// How much two clocks may drift apart, in microseconds a second: far more than quartz does, and as much as NTP slews.
+/// Assumed maximum drift rate between two clocks, in microseconds per second. This is far more than quartz
+/// drifts, and as much as NTP slews.
 const DRIFT_PPM: u64 = 1_000;
 
-/// A measurement.
+/// A clock measurement with its error bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sample {
-    /// The peer's wall clock minus our monotonic clock, in microseconds.
+    /// The peer's wall clock minus the local monotonic clock, in microseconds.
     pub(super) offset_us: i64,
-    /// How far that may be off, in microseconds, when it was measured.
+    /// Error bound of `offset_us` at the time of measurement, in microseconds.
     error_us: u64,
     at: MonoMicros,
-    /// When the peer was last heard.
+    /// When the peer last replied.
     heard_at: MonoMicros,
-    /// What the peer adds to its wall clock to have the time it stamps by; `None` while it has not settled on one.
+    /// The peer's cluster time minus its wall clock, or `None` if it has no cluster time yet.
     pub(super) correction_us: Option<i64>,
-    /// The peer's hybrid clock.
+    /// The peer's hybrid logical clock.
     pub(super) hlc: Hlc,
 }
 
 impl Sample {
-    /// What an answer says that has come at `now` to a question of `asked_at`.
+    /// Creates a sample from a reply received at `now` to a probe sent at `asked_at`.
     pub(super) fn new(asked_at: MonoMicros, now: MonoMicros, reading: ClockReading, hlc: Hlc) -> Sample {
         let half = now.micros_since(asked_at) / 2;
         let middle = signed(asked_at.0.saturating_add(half));
@@ -45,17 +48,18 @@ impl Sample {
         }
     }
 
-    /// How far [`Sample::offset_us`] may be off at `now`, in microseconds.
+    /// Error bound of [`Sample::offset_us`] at `now`, in microseconds.
     pub(super) fn error_us(&self, now: MonoMicros) -> u64 {
         self.error_us + now.micros_since(self.at) / 1_000_000 * DRIFT_PPM
     }
 
-    /// How long ago the peer was last heard, in microseconds.
+    /// Time since the peer last replied, in microseconds.
     pub(super) fn age_us(&self, now: MonoMicros) -> u64 {
         now.micros_since(self.heard_at)
     }
 
-    /// What is known of the peer once `newer` has come.
+    /// Combines this sample with `newer`, keeping the more precise offset unless the two contradict each
+    /// other.
     pub(super) fn followed_by(self, newer: Sample, now: MonoMicros) -> Sample {
         let is_vaguer = newer.error_us > self.error_us(now);
         let apart = self.offset_us.abs_diff(newer.offset_us);
@@ -65,7 +69,8 @@ impl Sample {
         newer
     }
 
-    /// The offset the peer may have that is nearest to `offset_us`: what cannot be told apart counts as equal.
+    /// The offset within the error bound that is nearest to `offset_us`, so that indistinguishable offsets
+    /// compare as equal.
     pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
         let error = signed(self.error_us(now));
         offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
@@ -88,8 +93,8 @@ mod tests {
         MonoMicros(micros)
     }
 
-    /// The answer of a peer whose wall clock is `offset` ahead of our monotonic clock, read `there` after the question,
-    /// `back` before its arrival.
+    /// A sample from a peer whose wall clock is `offset` ahead of the local monotonic clock. The probe takes
+    /// `there` microseconds, and the reply takes `back`.
     fn measured(asked: u64, there: u64, back: u64, offset: u64) -> Sample {
         let reading = ClockReading { wall_us: asked + there + offset, time_us: None };
         Sample::new(at(asked), at(asked + there + back), reading, Hlc::ZERO)

@@ -1,51 +1,52 @@
-//! When each part of the control plane goes on by itself.
+//! The timer table of the control plane: the next deadline of each background task.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::time::MonoMicros;
 
-/// Results that come within this time are looked at together.
+/// Results that arrive within this window are processed as one batch.
 const TOGETHER: Duration = Duration::from_millis(2);
-/// No part goes on by itself more often: one that kept itself busy would never let time pass.
+/// Minimum delay between two runs of a task. Without it, a task that is always due would never let time
+/// advance.
 const AGAIN_MIN: Duration = Duration::from_millis(1);
 
-/// Something that goes on by itself.
+/// A background task of the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
-    /// Becoming part of a cluster.
+    /// Cluster bootstrap.
     Forming,
-    /// First: the others go by the time.
+    /// Clock comparison. Runs ahead of the tasks below, which depend on the time.
     Clocks,
     Gossip,
     Hints,
     Repair,
-    /// Results of repair that were held back.
+    /// Releases anti-entropy results that were delayed for throttling.
     Resting,
     Sweep,
     Evict,
     Purge,
-    /// What this node keeps for others.
+    /// Computes the retention floor: the age of the oldest data that this node holds for other nodes.
     Kept,
     Absences,
-    /// Keys are counted.
+    /// Key counting.
     Count,
-    /// Damaged files are mended.
+    /// Salvage of corrupt files.
     Mend,
-    /// Space is freed.
+    /// Reclaiming space on a full disk.
     Reclaim,
-    /// The ring changes.
+    /// Ring transitions (rebalancing).
     Ring,
-    /// Clients keep copies.
+    /// Invalidation of client-side caches.
     Tracking,
 }
 
-/// See the [module](self).
+/// The next deadline of each task.
 #[derive(Debug)]
 pub(super) struct Agenda(BTreeMap<Part, MonoMicros>);
 
 impl Agenda {
-    /// All begin at `now`.
+    /// Schedules every task for `now`.
     pub(super) fn new(now: MonoMicros) -> Agenda {
         let parts = [
             Part::Forming,
@@ -72,23 +73,23 @@ impl Agenda {
         self.0.iter().find(|(_, at)| **at <= now).map(|(part, _)| *part)
     }
 
-    /// The earliest moment at which one will be.
+    /// The earliest deadline of any task.
     pub(super) fn next(&self) -> MonoMicros {
         self.0.values().copied().min().unwrap_or(MonoMicros(u64::MAX))
     }
 
-    /// `part` has gone on at `now`, and wants to again at `at`.
+    /// Reschedules `part`, which ran at `now`, for `at`.
     pub(super) fn again(&mut self, part: Part, at: MonoMicros, now: MonoMicros) {
         self.0.insert(part, at.max(now + AGAIN_MIN));
     }
 
-    /// `part` is to go on at `at`, if it does not before.
+    /// Schedules `part` for `at`, unless it is already due earlier.
     pub(super) fn at(&mut self, part: Part, at: MonoMicros) {
         let due = self.0.entry(part).or_insert(at);
         *due = at.min(*due);
     }
 
-    /// Something has come for `part`, and more may.
+    /// Schedules `part` after a short batching delay, since more input for it may follow.
     pub(super) fn soon(&mut self, part: Part, now: MonoMicros) {
         self.at(part, now + TOGETHER);
     }

@@ -1,4 +1,4 @@
-//! What goes into the control plane, and what comes out.
+//! Inputs, effects and status of the control plane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,47 +26,48 @@ use crate::topology::{Endpoint, Plan, Topology};
 use crate::tracking::{Heard, STALENESS_DEFAULT};
 use crate::transition::{FILL_RATE_DEFAULT, Obstacle, Progress, REPLACE_AFTER_DEFAULT};
 
-/// What is known when the process starts, and stays so.
+/// Parameters that are fixed for the lifetime of the process.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This node.
     pub node: NodeId,
-    /// The actor of this process's counter cells: another after each start.
+    /// The actor id for this process's counter cells. It changes on every start.
     pub actor: u64,
-    /// Random bits, which pick peers.
+    /// Random seed for peer selection.
     pub random: u64,
     /// How long a coordinator waits for replicas.
     pub request_timeout: Duration,
-    /// Where the configured seeds are.
+    /// Addresses of the configured seed nodes.
     pub seeds: Vec<Endpoint>,
-    /// What a node begins with that belongs to no cluster yet.
+    /// Bootstrap options; `None` if the node already belongs to a cluster.
     pub forming: Option<FormingOptions>,
 }
 
-/// What an operator may change while the process runs.
+/// Settings that an operator can change at run time.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub gossip: GossipSettings,
-    /// How old a deletion must be before its record may go, and how long a member must be away before its data lapses. Neither
-    /// happens where that is more than the time since 1970.
+    /// The grace period: the minimum age of a tombstone before tombstone GC, and how long a member must be
+    /// down before it expires. A value greater than the time since 1970 disables both.
     pub grace: Duration,
-    /// How long a node may be down before no more hints are kept for it; at most half of `grace` counts.
+    /// How long a node may be down before hints are no longer stored for it. Capped at half of `grace`.
     pub hint_window: Duration,
-    /// Keys a second that are handed over for hints.
+    /// Hint replay rate, in keys per second.
     pub hint_rate: u32,
-    /// How often replicas are compared; zero is only where rows are known to be missing.
+    /// Interval between anti-entropy sessions. If zero, anti-entropy runs only where rows are known to be
+    /// missing.
     pub repair_interval: Duration,
-    /// Records a second that repair sends and takes in.
+    /// Records per second that anti-entropy sends and receives.
     pub repair_rate: u32,
-    /// The same while the ring changes.
+    /// Replaces `repair_rate` during a ring transition, for streaming.
     pub fill_rate: u32,
-    /// An owner that is away for longer is replaced by the others; never, if that is zero.
+    /// An owner that is down for longer than this is replaced by the other nodes. Zero disables replacement.
     pub replace_after: Duration,
-    /// How often expired rows are swept.
+    /// Interval between runs of the expiry sweeper.
     pub sweep_interval: Duration,
-    /// How old a copy may be that a client keeps ([`crate::tracking`]).
+    /// Maximum staleness of a client-side cache entry ([`crate::tracking`]).
     pub staleness: Duration,
-    /// How much the keys may weigh.
+    /// The data size limit and eviction policy.
     pub limit: Limit,
 }
 
@@ -88,51 +89,51 @@ impl Default for Settings {
     }
 }
 
-/// How things stand where the control plane cannot look: told with every input.
+/// State that the control plane cannot observe itself. The shell passes it with every input.
 #[derive(Clone, Copy, Debug)]
 pub struct Here {
     pub now: Now,
-    /// What the wall clock shows, in microseconds since the Unix epoch.
+    /// The wall clock, in microseconds since the Unix epoch.
     pub wall_us: u64,
     pub settings: Settings,
-    /// Which start of the node this process is. It may rise ([`crate::starts`]).
+    /// This process's incarnation number. It can increase while the process runs ([`crate::starts`]).
     pub incarnation: u64,
-    /// How many clients are connected.
+    /// Number of connected clients.
     pub clients: u64,
-    /// Whether clients keep copies of what they read.
+    /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
-    /// Whether every worker has a link to each peer that any of them has one to.
+    /// Whether all workers are connected to the same set of peers.
     pub are_workers_linked: bool,
-    /// Whether the process is about to end.
+    /// Whether the process is shutting down.
     pub is_stopping: bool,
 }
 
-/// Something that has happened.
+/// An event for the control plane.
 #[derive(Debug)]
 pub enum Input {
-    /// Time has passed, or something has changed that [`Here`] or the store tell.
+    /// Time has passed, or [`Here`] or the state of the store has changed.
     Tick,
-    /// Something has become of a seed.
+    /// The state of the connection to a seed has changed.
     Seed {
-        /// Its place in the settings.
+        /// Index into the configured seeds.
         seed: usize,
         news: SeedNews,
     },
-    /// There is a link to this peer, or no longer.
+    /// The link to a peer has opened or closed.
     Linked { peer: NodeId, is_linked: bool },
-    /// A peer has told its clock, in the answer to a [`Message::Ping`](crate::message::Message::Ping).
+    /// A peer has replied to a [`Message::Ping`](crate::message::Message::Ping) with its clock reading.
     Clock {
         peer: NodeId,
-        /// When it was asked: the number of the question.
+        /// When the ping was sent; also its nonce.
         asked_at: MonoMicros,
         reading: ClockReading,
-        /// The stamp of its message.
+        /// The timestamp of the reply.
         hlc: Hlc,
     },
-    /// The cluster has formed, or its document has changed.
+    /// The cluster has been bootstrapped, or its topology document has changed.
     Topology {
         topology: Box<Topology>,
-        /// Who keeps what by it, or is to ([`Rings::keepers`](crate::topology::Rings)).
+        /// The current and future replicas of each slot ([`Rings::keepers`](crate::topology::Rings)).
         ring: Arc<Ring>,
     },
     /// A message has arrived.
@@ -141,169 +142,173 @@ pub enum Input {
         /// The encoded [`Message`](crate::message::Message).
         bytes: Vec<u8>,
     },
-    /// A job is done.
+    /// A [`Job`] has completed.
     Done {
         done: Done,
-        /// How long it took, without waiting for a thread.
+        /// Its run time, excluding the wait for a thread.
         took: Duration,
     },
-    /// The record of a hint's key was handed over; `None`: the target has not acknowledged it.
+    /// The replay of a hint has completed.
     Replayed {
         target: NodeId,
         hint: Hint,
-        /// What it has now.
+        /// The record that the target now holds; `None` if it did not acknowledge.
         record: Option<Record>,
     },
-    /// [`Effect::Evict`] is done, and so many keys are gone.
+    /// [`Effect::Evict`] has completed and deleted `keys` keys.
     Evicted { keys: u64 },
-    /// Every coordinator has done what [`Effect::Fence`] asked for, and what they had taken before is stored.
+    /// Every coordinator has applied [`Effect::Fence`], and all writes accepted before the fence are stored.
     Fenced {
         /// The epoch.
         epoch: u64,
     },
-    /// An operator wants all that this node keeps compared soon, with all who keep the same.
+    /// An operator requests anti-entropy for all of this node's slots, with all of their replicas.
     Repair,
-    /// The same of these slots, by all of their replicas.
+    /// An operator requests anti-entropy for these slots, run by all of their replicas.
     RepairEverywhere(SlotSet),
 }
 
-/// What the shell shall do.
+/// An action for the shell to perform.
 #[derive(Debug)]
 pub enum Effect {
-    /// Send this message. Without a link it is dropped; it will be missed in time, or said again.
+    /// Send a message. Without a link it is dropped, and the sender times out or sends it again.
     Send {
         to: NodeId,
         /// The encoded [`Message`](crate::message::Message).
         bytes: Vec<u8>,
     },
-    /// Do this with the store, where it may wait for the disk; answered by [`Input::Done`].
+    /// Run a storage operation on a thread that may block. Completes with [`Input::Done`].
     Job(Job),
-    /// Have a coordinator [hand over](crate::coordinator::Coordinator::replay) the record of the hint's key; answered by
-    /// [`Input::Replayed`].
+    /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the record of the hinted key.
+    /// Completes with [`Input::Replayed`].
     Replay { target: NodeId, hint: Hint },
     /// Have a coordinator [close](crate::coordinator::Coordinator::close) a key whose collection has expired.
     Close { db: u8, key: Vec<u8> },
-    /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys; answered by [`Input::Evicted`].
+    /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys. Completes with
+    /// [`Input::Evicted`].
     Evict(Vec<Sample>),
-    /// For every coordinator: the peer counts as up, or as down for this cause.
+    /// Notify every coordinator that the failure detector considers the peer up or down.
     Judged {
         peer: NodeId,
-        /// Why it is down, if it is.
+        /// Why the peer is down; `None` if it is up.
         down: Option<Cause>,
     },
-    /// For every coordinator: the peer's disk is full, or no longer.
+    /// Notify every coordinator whether the peer has free disk space.
     Room { peer: NodeId, has_room: bool },
-    /// For every coordinator: `keeper`, which may be this node, keeps hints for those from now on.
+    /// Notify every coordinator of the targets for which `keeper`, possibly this node, now holds hints.
     Kept { keeper: NodeId, kept_for: KeptFor },
-    /// See to it that there is a link to this node, which no document names yet. Said again and again.
+    /// Connect to a node that is not yet in any topology document. Emitted repeatedly.
     Dial {
         node: NodeId,
-        /// Where it can be dialled.
+        /// The node's peer address.
         addr: Endpoint,
     },
-    /// The node belongs to this cluster from now on: put its document into force.
+    /// The node has joined a cluster: install its topology document.
     Join {
         topology: Box<Topology>,
-        /// The node's seat is that of a member with data, which this disk does not hold: as which incarnation it takes it.
+        /// Set if the cluster knows this node as a member with data that this disk lacks: the incarnation
+        /// under which it reclaims that identity.
         lost_as: Option<u64>,
     },
-    /// End the process: only an operator can mend this.
+    /// Exit with this message: the problem needs an operator.
     GiveUp(String),
-    /// Have every coordinator [refuse](crate::coordinator::Coordinator::fence) what is asked by an epoch before this one. If all
-    /// of them do, and what they had taken before is stored, answered by [`Input::Fenced`].
+    /// Have every coordinator [reject](crate::coordinator::Coordinator::fence) requests from earlier epochs.
+    /// Completes with [`Input::Fenced`] once all of them do and the writes accepted earlier are stored.
     Fence {
         /// The epoch.
         epoch: u64,
-        /// Also if some peer may still ask so.
+        /// Fence even if a peer may still send requests from an earlier epoch.
         is_forced: bool,
     },
-    /// The owners have decided this plan: the topology document is to have it.
+    /// The owners have chosen this plan by Paxos: write it to the topology document.
     Decided(Box<Plan>),
-    /// The topology document is to say that this member's data has lapsed.
+    /// Mark this member as expired in the topology document.
     Lapse(Vote),
-    /// For clients that keep copies: what was heard of changes.
+    /// Invalidate client-side cache entries for these changes.
     Changed(Heard),
-    /// For the log.
+    /// Log this event.
     News(News),
 }
 
-/// What an operator may want to know.
+/// An event to report to the operator.
 #[derive(Debug)]
 pub enum News {
-    /// Something could not be done with the store.
+    /// A storage operation failed.
     Failed {
-        /// What, after "cannot".
+        /// The operation, worded to follow "cannot".
         what: &'static str,
         error: StorageError,
     },
-    /// A peer's message is damaged.
+    /// A peer sent a malformed message.
     Refused {
         peer: NodeId,
-        /// What it was about.
+        /// The protocol that the message belongs to.
         what: &'static str,
     },
-    /// What the formation of the cluster waits for.
+    /// Bootstrap is still waiting, for this reason.
     NotFormed(String),
-    /// The owners could not decide how the ring goes on: who is silent, and who has refused why. It is tried again.
+    /// Paxos failed to choose the next ring plan and will be retried. Lists the voters that did not reply,
+    /// and those that rejected the proposal with their reasons.
     Undecided(Standing),
-    /// A file does not match its checksums: it is mended.
+    /// A file failed its checksum; salvage is starting.
     Damaged,
-    /// That has ended, or failed.
+    /// Salvage has completed or failed.
     Mended {
-        /// Of how many slots rows may be lost.
+        /// Number of slots that may have lost rows.
         lost: Result<usize, StorageError>,
-        /// Whether other nodes keep them.
+        /// Whether those slots have other replicas.
         has_replicas: bool,
     },
-    /// How this node's wall clock stands to those of the others; said again while it is wrong.
+    /// The result of comparing this node's wall clock with its peers'. Repeated while the clock is wrong.
     Clock(Judgement),
-    /// A peer's wall clock is far from this node's, which is right; or no longer.
+    /// A peer's clock skew has exceeded the limit or returned within it. Reported only while this node's own
+    /// clock is correct.
     PeerClock {
-        /// The peer, and how far.
+        /// The peer and its skew.
         skew: Skew,
-        /// Whether it is far.
+        /// Whether the skew exceeds the limit.
         is_astray: bool,
     },
-    /// No more hints are kept for this node: it is down for longer than the window.
+    /// The given peer has been down for longer than the hint window, so no more hints are stored for it.
     HintsClosed(NodeId),
-    /// An exchange has ended.
+    /// An anti-entropy session has ended.
     Exchanged {
         peer: NodeId,
         moved: Moved,
-        /// Why before its end, if so.
+        /// Why the session was aborted, if it was.
         trouble: Option<Trouble>,
     },
-    /// These nodes hold the purging of deletions up from now on.
+    /// These nodes now block tombstone GC.
     PurgingHeldUp(Vec<NodeId>),
 }
 
-/// How everything stands.
+/// A snapshot of the control plane's state.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// What the formation of the cluster waits for; empty once there is one.
+    /// The reason that bootstrap is waiting; empty once the cluster exists.
     pub awaited: String,
-    /// What came of the last comparison of clocks.
+    /// The result of the last clock comparison.
     pub clock: Judgement,
-    /// How far the peers' wall clocks are from this node's, as of then.
+    /// The skew of each peer's wall clock at that comparison.
     pub skews: Vec<Skew>,
-    /// What gossip knows of the other members, ascending by id, as of its last round.
+    /// The gossip state of the other members after the last round, sorted by id.
     pub peers: Vec<PeerView>,
-    /// How long members have been down, as far as this node has seen.
+    /// How long this node has observed each down member to be down.
     pub away: BTreeMap<NodeId, Duration>,
-    /// The replay of hints, by target.
+    /// Hint replay status for each target.
     pub hints: Vec<TargetStatus>,
     pub repair: RepairStatus,
     pub purge: PurgeStatus,
     pub sweep: SweepStatus,
     pub eviction: EvictionStatus,
-    /// What this node has done for a change of the ring.
+    /// This node's progress in the ring transition.
     pub progress: Progress,
-    /// What the ring waits for to be as it is wanted.
+    /// The obstacle, if any, that keeps the ring from reaching its desired layout.
     pub obstacle: Option<Obstacle>,
 }
 
 impl Status {
-    /// What gossip knows of `peer`.
+    /// The gossip state of `peer`.
     pub fn peer(&self, peer: NodeId) -> Option<&PeerView> {
         let place = self.peers.binary_search_by_key(&peer, |view| view.id).ok()?;
         self.peers.get(place)

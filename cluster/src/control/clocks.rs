@@ -1,4 +1,5 @@
-//! The time that the node goes by: peers are asked for their clocks, and what [`Agreement`] makes of the answers is put into force.
+//! Clock synchronization: polls the peers' clocks and applies the offset that [`Agreement`] computes from
+//! their replies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,21 +12,21 @@ use crate::message::{ClockReading, Message};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// How often it is said again that this node's clock is wrong.
+/// Interval between repeated warnings that this node's clock is wrong.
 const REMIND: Duration = Duration::from_secs(60);
 
-/// How long a node that starts waits for links of all its workers.
+/// How long a starting node waits for all of its workers to connect to their peers.
 const LINKED_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// What is known of clocks.
+/// State of the clock comparison.
 pub(super) struct Clocks {
     agreement: Agreement,
     drift_ms_max: u64,
-    /// What was said last of this node's, and when.
+    /// The last reported state of this node's clock, and when it was reported.
     said: (ClockState, MonoMicros),
-    /// Peers of whom was said that theirs are wrong.
+    /// Peers whose clocks have been reported as skewed.
     astray: BTreeSet<NodeId>,
-    /// As of the last comparison.
+    /// Peer skews at the last comparison.
     skews: Vec<Skew>,
 }
 
@@ -48,7 +49,7 @@ impl Clocks {
         &self.skews
     }
 
-    /// What is new of clocks after a comparison.
+    /// Returns the events to log after a comparison.
     fn news(&mut self, now: MonoMicros) -> Vec<News> {
         let (judgement, (said, said_at)) = (self.judgement(), self.said);
         let is_reminder = judgement.state != ClockState::Agreed && now.since(said_at) >= REMIND;
@@ -57,7 +58,7 @@ impl Clocks {
             self.said = (judgement.state, now);
             news.push(News::Clock(judgement));
         }
-        // Seen by a clock that is itself wrong, all others are.
+        // If this node's own clock is wrong, every peer appears skewed, so none is reported.
         for &skew in self.skews.iter().filter(|_| judgement.state == ClockState::Agreed) {
             let is_astray = skew.is_beyond(self.drift_ms_max);
             let is_new =
@@ -69,7 +70,7 @@ impl Clocks {
 }
 
 impl Control {
-    /// Compares clocks, and asks for those that are to be compared next.
+    /// Compares clocks, then requests the next readings from peers.
     pub(super) fn keep_time(&mut self, here: &mut Here, effects: &mut Vec<Effect>) -> MonoMicros {
         self.compare_clocks(here, effects);
         let asked = self.clocks.agreement.ask(&self.linked_peers());
@@ -77,7 +78,7 @@ impl Control {
         here.now.mono.plus_millis(if self.clock.is_settled() { ROUND_MS } else { SETTLING_ROUND_MS })
     }
 
-    /// A peer has told its clock.
+    /// Handles a peer's clock reading.
     pub(super) fn hear_clock(
         &mut self,
         here: &mut Here,
@@ -93,7 +94,8 @@ impl Control {
         }
     }
 
-    /// Goes by what comes of the comparison, and so do those who go on from `here`. Nothing is compared before there is a cluster.
+    /// Compares clocks and applies the result, also to `here`, so that later tasks see the corrected time.
+    /// Does nothing before bootstrap.
     pub(super) fn compare_clocks(&mut self, here: &mut Here, effects: &mut Vec<Effect>) {
         let Some(topology) = &self.topology else { return };
         let members: Vec<NodeId> = topology.present().map(|member| member.id).collect();
@@ -103,7 +105,8 @@ impl Control {
         self.clock.set_offset(judgement.offset_us);
         here.now = self.clock.at(now);
         self.clock.follow(judgement.majority);
-        // Whoever begins to serve must reach those whose clocks it has heard.
+        // Before the node serves clients, its workers must be able to reach the peers whose clocks it
+        // compared.
         let has_waited = now.since(self.started) >= LINKED_TIME_MAX;
         if agreement.is_settled() && (here.are_workers_linked || has_waited) {
             self.clock.set_settled(true);
@@ -112,7 +115,8 @@ impl Control {
     }
 }
 
-/// The answer is for this process only, by this link: the question carries all that is to be remembered.
+/// Requests `peer`'s clock. The reply returns to this process on the same link and echoes the send time, so
+/// no state is kept.
 pub(super) fn ask_for_clock(here: &Here, peer: NodeId) -> Effect {
     send(peer, &Message::Ping { nonce: here.now.mono.0 })
 }

@@ -1,4 +1,4 @@
-//! Forgetting what was deleted: when that may be, what this node keeps for others, and who was away for too long.
+//! Drives tombstone GC, the retention floor (the oldest data held for other nodes), and member expiry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,18 +17,19 @@ use crate::purge::{self, Purge, has_compared_all};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// How often is looked who is up, and whether anything can be forgotten.
+/// Interval between checks of member liveness and of whether tombstone GC can run.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often a node looks what it keeps for others, in parts of the grace period, and no oftener than that.
+/// The retention floor is recomputed this many times per grace period, but at most once per `KEPT_EVERY_MIN`.
 const KEPT_PARTS: u32 = 24;
 const KEPT_EVERY_MIN: Duration = Duration::from_secs(5);
-/// Leftovers of others that are older than this part of the grace period are forgotten, if nothing names them.
+/// Orphaned rows that no hint or mark refers to are deleted once they are older than the grace period divided
+/// by this.
 const LEFTOVER_PARTS: u32 = 2;
-/// How often the log says who holds purging up, if that has changed.
+/// Minimum interval between log messages about a change in the nodes that block tombstone GC.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
 impl Control {
-    /// Lets purging go on.
+    /// Advances tombstone GC.
     pub(super) fn purge(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let (now, grace) = (here.now.mono, here.settings.grace);
         if !self.may_forget(here) {
@@ -60,14 +61,14 @@ impl Control {
         again
     }
 
-    /// A statement about purging has come.
+    /// Handles a peer's tombstone GC report.
     pub(super) fn hear_purge(&mut self, here: &Here, from: NodeId, bytes: &[u8]) -> Result<(), Malformed> {
         let Some(purge) = &mut self.purge else { return Ok(()) };
         self.agenda.soon(Part::Purge, here.now.mono);
         purge.receive(here.now.mono, from, bytes)
     }
 
-    /// A job for purging is done.
+    /// Handles a completed tombstone GC job.
     pub(super) fn purge_done(&mut self, here: &Here, done: Done, took: Duration, effects: &mut Vec<Effect>) {
         let now = here.now.mono;
         match (done, &mut self.purge) {
@@ -89,8 +90,9 @@ impl Control {
         self.agenda.soon(Part::Purge, now);
     }
 
-    /// Looks what this node keeps for others, once it has compared all that it keeps with all who keep it, since its disk was
-    /// empty: before that it may lack what it should hold, and says nothing of what it keeps.
+    /// Recomputes the retention floor. A node that started with an empty disk first has to complete
+    /// anti-entropy for all of its slots with all of their replicas: until then it may lack data, and it
+    /// publishes no floor.
     pub(super) fn look_for_kept(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let node = self.options.node;
         let is_whole = || has_compared_all(self.repair.verified(), &self.ring, &self.lapsed, node);
@@ -105,11 +107,11 @@ impl Control {
             clock,
             forget_before: Hlc::from_millis(clock.millis().saturating_sub(old_ms)),
         }));
-        // Once that is done.
+        // Rescheduled when the job completes.
         NEVER
     }
 
-    /// Keeps account of who is away.
+    /// Tracks how long members have been down.
     pub(super) fn watch_absences(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let now = here.now.mono;
         if self.may_forget(here) {
@@ -124,19 +126,20 @@ impl Control {
         now + LOOK_EVERY
     }
 
-    /// Before when this node keeps nothing for others, if it knows.
+    /// The retention floor, if known: this node holds no older data for other nodes.
     pub(super) fn known_floor(&self) -> Option<Hlc> {
         Some(self.floor).filter(|floor| *floor > Hlc::ZERO)
     }
 
-    /// Whether anything can be as old as the grace period, as far as the node has a time to tell, and a store that works.
+    /// Whether tombstone GC can run: data can be as old as the grace period, the cluster exists, the clock
+    /// has settled, and the store has not failed.
     fn may_forget(&self, here: &Here) -> bool {
         let can_be_old = here.now.wall.0 > millis(here.settings.grace);
         can_be_old && self.topology.is_some() && self.clock.is_settled() && self.store.poisoned().is_none()
     }
 
-    /// What members say that they keep nothing for others before, this node's own word included. While members have lapsed,
-    /// only those count that have this node's document, and so refuse the same ones.
+    /// The retention floors of all members, including this node. While any member is expired, a floor counts
+    /// only if its node has the same topology document as this one, and therefore rejects the same members.
     fn floors(&self) -> BTreeMap<NodeId, Hlc> {
         let refusing = self.topology.as_ref().filter(|_| !self.lapsed.is_empty());
         let refusing = refusing.map(|topology| TopologyMark::of(topology));
@@ -148,7 +151,7 @@ impl Control {
         said.chain([(self.options.node, self.floor)]).collect()
     }
 
-    /// What is seen of the other members that own something.
+    /// The observed state of the other members of the ring.
     fn seen(&self) -> BTreeMap<NodeId, Seen> {
         let (own, ring) = (self.options.node, &self.ring);
         let members = self.topology.iter().flat_map(|topology| topology.members.values());

@@ -1,6 +1,7 @@
-//! Keeping the keys below their limit ([`crate::evict`]).
+//! Drives eviction, which keeps the data within its size limit ([`crate::evict`]).
 //!
-//! A read need not reach the replica that leads its key. So the others tell it: `{ hash u64, reads u16 }`. What is lost on the way is not missed.
+//! A read does not always reach the key's primary, so the other replicas forward their access counts to it as
+//! `{ hash u64, reads u16 }`. Lost messages are tolerated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::{Malformed, Reader};
 
-/// How often is looked how much was written, and what was read.
+/// Interval between checks of the bytes written and the keys read.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often is looked whether there is a limit.
+/// Interval between checks while no limit is set.
 const LOOK_EVERY_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
-    /// Lets the evictor go on.
+    /// Advances the evictor.
     pub(super) fn evict(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let limit = here.settings.limit;
         if limit.bytes > 0 && limit.policy.goes_by_use() {

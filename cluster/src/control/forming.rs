@@ -1,4 +1,4 @@
-//! Becoming part of a cluster: drives [`Forming`] until there is one.
+//! Cluster bootstrap: drives [`Forming`] until the node belongs to a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,36 +10,36 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// How often time passes for it.
+/// Tick interval of the bootstrap state machine.
 const TICK: Duration = Duration::from_millis(100);
-/// How often it is said what is waited for, while that stays the same.
+/// Interval between repeated log messages while bootstrap waits for the same reason.
 const REMIND: Duration = Duration::from_secs(10);
 const META_PROMISE: &str = "forming-promise";
 
-/// What has become of a seed.
+/// A change in the state of the connection to a seed.
 #[derive(Clone, Debug)]
 pub enum SeedNews {
-    /// There is a link, and this node answers.
+    /// The link is open; holds the seed's node id.
     Linked(NodeId),
-    /// The link is gone.
+    /// The link has closed.
     Lost,
-    /// It is this node itself.
+    /// The seed is the local node.
     IsSelf,
-    /// There is no link yet, and why.
+    /// Connecting failed with this error.
     Failed(String),
 }
 
-/// The formation of the cluster, as long as there is none.
+/// Bootstrap state, kept until the node belongs to a cluster.
 pub(super) struct Formation {
     core: Forming,
-    /// Why there is no link to a seed, by its place in the settings.
+    /// The last connection error of each seed, by its index in the settings.
     seed_errors: BTreeMap<usize, String>,
-    /// What was waited for when that was said last, and when.
+    /// The last logged reason for waiting, and when it was logged.
     said: (String, MonoMicros),
 }
 
 impl Control {
-    /// Begins to form a cluster, or to join one, as a node that belongs to none.
+    /// Starts bootstrap on a node that belongs to no cluster. It either creates a cluster or joins one.
     pub(super) fn begin_forming(&mut self, here: &Here, options: FormingOptions, effects: &mut Vec<Effect>) {
         let promise = match stored(&self.store, META_PROMISE, |bytes| bytes.map(Promise::decode).transpose())
         {
@@ -55,7 +55,7 @@ impl Control {
         self.follow(wanted, effects);
     }
 
-    /// Lets time pass for the formation.
+    /// Ticks the bootstrap state machine.
     pub(super) fn form(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         self.step_forming(here, Event::Tick, effects);
         let now = here.now.mono;
@@ -70,12 +70,12 @@ impl Control {
         now + TICK
     }
 
-    /// What the formation of the cluster waits for; empty once there is one.
+    /// The reason that bootstrap is waiting; empty once the cluster exists.
     pub fn awaited(&self) -> &str {
         self.formation.as_ref().map_or("", |formation| &formation.said.0)
     }
 
-    /// Something has become of a seed.
+    /// Handles a change in the connection to a seed.
     pub(super) fn hear_of_seed(
         &mut self,
         here: &Here,
@@ -97,7 +97,7 @@ impl Control {
         self.step_forming(here, event, effects);
     }
 
-    /// A message of the formation has come.
+    /// Handles a bootstrap message.
     pub(super) fn hear_forming(
         &mut self,
         here: &Here,
@@ -121,7 +121,8 @@ impl Control {
     fn follow(&mut self, wanted: Vec<forming::Effect>, effects: &mut Vec<Effect>) {
         for effect in wanted {
             effects.push(match effect {
-                // What follows may be said only once this is on the disk. It happens a few times in a node's life.
+                // The promise must be persisted before the following messages are sent. This blocks, but
+                // happens only a few times in a node's lifetime.
                 forming::Effect::SavePromise(promise) => {
                     let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
                     let what = format!("cannot store a promise of cluster formation: {error}");
@@ -146,7 +147,7 @@ impl Control {
 }
 
 impl Formation {
-    /// What is waited for, in words; if for a seed of this node's own, with the reason.
+    /// Describes why bootstrap is waiting. For one of this node's own seeds, appends the connection error.
     fn waiting(&self, now: MonoMicros, options: &Options) -> String {
         let waiting = self.core.waiting(now);
         let why = match &waiting {

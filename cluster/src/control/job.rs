@@ -1,4 +1,4 @@
-//! What the control plane has done with the store, where that may wait for the disk.
+//! Storage operations of the control plane that may block on disk I/O.
 
 use std::sync::Arc;
 
@@ -15,131 +15,132 @@ use crate::repair::{Answer, Entry, Work, WorkId};
 use crate::ring::Ring;
 use crate::sweep::Sweep;
 
-/// The times of repair, as a document of the store.
+/// Metadata record of the verified times of anti-entropy.
 pub(super) const META_VERIFIED: &str = "verified";
-/// What this node has voted for.
+/// Metadata record of this node's Paxos vote.
 pub(super) const META_VOTE: &str = "vote";
-/// The account of who has been away.
+/// Metadata record of how long members have been down.
 pub(super) const META_ABSENCES: &str = "absences";
 
-/// Something to do. The shell has a thread for it that may wait, and gives back what [`Job::run`] answers.
+/// A storage operation. The shell runs it on a thread that may block, and passes the result of [`Job::run`]
+/// back as an input.
 #[derive(Debug)]
 pub enum Job {
-    /// A step of sweeping expired rows.
+    /// A step of the expiry sweeper.
     Sweep(Sweep),
     /// A step of eviction.
     Weigh(Weigh),
     ReadHints {
         target: NodeId,
-        /// Behind which one; `None` from the first on.
+        /// Resume after this hint; `None` starts at the first.
         after: Option<Hint>,
         limit: usize,
     },
-    /// Remove hints whose target has the rows, then the rows that were only kept for others.
+    /// Delete hints that the target has acknowledged, then the rows that this node held only as a fallback.
     DropHints {
         target: NodeId,
-        /// What it has acknowledged.
+        /// The acknowledged hints.
         replayed: Vec<Replayed>,
     },
-    /// A step of a pass that removes hints that are too old.
+    /// A step of a pass that deletes expired hints.
     ExpireHints {
         pass: ExpiryPass,
-        /// Older hints go.
+        /// Hints older than this are deleted.
         before: Hlc,
-        /// How many hints to look at.
+        /// Maximum number of hints to examine.
         limit: usize,
     },
-    /// A step of repair.
+    /// A step of anti-entropy.
     Repair {
-        /// Names the result.
+        /// Identifies the result.
         ticket: WorkId,
         work: Work,
     },
-    /// Read which slots are marked.
+    /// Read the slots that are marked for repair.
     ReadMarks,
-    /// Remove marks of slots.
+    /// Clear these repair marks.
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Forget records that were kept for others.
+    /// Delete records that were held for other nodes.
     Forget(Vec<Entry>),
-    /// Save the times of repair, on stable storage together with every row committed before.
+    /// Persist the verified times of anti-entropy, together with every row committed earlier.
     SaveVerified(Vec<u8>),
-    /// Save what this node has voted for, durably.
+    /// Persist this node's Paxos vote durably.
     SaveVote(Vec<u8>),
     RaiseHorizons(Vec<(Slot, PurgeHorizon)>),
-    /// A step of purging.
+    /// A step of tombstone GC.
     Purge {
-        /// Which slots, each from which prefix on.
+        /// The slots, each with the position prefix at which to resume.
         slots: Vec<(Slot, Option<u64>)>,
-        /// How many keys to look at, in all of them.
+        /// Maximum number of keys to examine across all slots.
         keys: usize,
     },
-    /// Look what this node keeps for others ([`kept::floor`]).
+    /// Compute the retention floor ([`kept::floor`]).
     LookForKept {
-        /// Who keeps what.
+        /// The replicas of each slot.
         ring: Arc<Ring>,
         /// This node.
         keeper: Keeper,
-        /// Its hybrid clock.
+        /// This node's hybrid logical clock.
         clock: Hlc,
-        /// Leftovers of before that go.
+        /// Orphaned rows older than this are deleted.
         forget_before: Hlc,
     },
-    /// Save the account of who has been away.
+    /// Persist how long members have been down.
     SaveAbsences(Vec<u8>),
-    /// Count some keys anew.
+    /// Recount a batch of keys.
     Count {
         now: UnixMillis,
-        /// How many keys to look at.
+        /// Maximum number of keys to examine.
         keys: usize,
     },
-    /// Put what can be read in place of damaged files.
+    /// Salvage corrupt files: replace them with their readable contents.
     Mend {
-        /// Whether other nodes keep the same.
+        /// Whether other replicas hold the same data.
         has_replicas: bool,
     },
-    /// Merge all files, which frees what was deleted.
+    /// Compact all files to reclaim the space of deleted data.
     Compact,
 }
 
-/// What came of a [`Job`].
+/// The result of a [`Job`].
 #[derive(Debug)]
 pub enum Done {
-    /// Of [`Job::Sweep`].
+    /// Result of [`Job::Sweep`].
     Swept(Result<SweepStep, StorageError>),
-    /// Of [`Job::Weigh`].
+    /// Result of [`Job::Weigh`].
     Weighed(Result<Weighed, StorageError>),
-    /// Of [`Job::ReadHints`].
+    /// Result of [`Job::ReadHints`].
     HintsRead(NodeId, Result<Vec<Hint>, StorageError>),
-    /// Of [`Job::DropHints`].
+    /// Result of [`Job::DropHints`].
     HintsDropped(NodeId, Result<(), StorageError>),
-    /// Of [`Job::ExpireHints`]: where the pass goes on, unless it is complete.
+    /// Result of [`Job::ExpireHints`]: where the pass resumes, or `None` if it is complete.
     HintsExpired(Result<Option<ExpiryPass>, StorageError>),
-    /// Of [`Job::Repair`].
+    /// Result of [`Job::Repair`].
     Repaired(WorkId, Result<Answer, StorageError>),
-    /// Of [`Job::ReadMarks`].
+    /// Result of [`Job::ReadMarks`].
     Marks(Result<Vec<(Slot, Hlc)>, StorageError>),
-    /// Of [`Job::SaveVerified`].
+    /// Result of [`Job::SaveVerified`].
     VerifiedSaved(Result<(), StorageError>),
-    /// Of [`Job::SaveVote`].
+    /// Result of [`Job::SaveVote`].
     Voted(Result<(), StorageError>),
-    /// Of [`Job::RaiseHorizons`].
+    /// Result of [`Job::RaiseHorizons`].
     HorizonsRaised(Result<(), StorageError>),
-    /// Of [`Job::Purge`]: a result for each slot that it came to, in order.
+    /// Result of [`Job::Purge`]: one entry for each slot that the step reached, in order.
     Purged(Result<Vec<PurgeStep>, StorageError>),
-    /// Of [`Job::LookForKept`]: before when nothing is kept.
+    /// Result of [`Job::LookForKept`]: the retention floor.
     Kept(Result<Hlc, StorageError>),
-    /// Of [`Job::Count`]: whether any were in doubt.
+    /// Result of [`Job::Count`]: whether any key counts were stale.
     Counted(Result<bool, StorageError>),
-    /// Of [`Job::Mend`]: of which slots rows may be lost.
+    /// Result of [`Job::Mend`]: the slots that may have lost rows.
     Mended(Result<SlotSet, StorageError>),
-    /// Of [`Job::Compact`].
+    /// Result of [`Job::Compact`].
     Compacted(Result<(), StorageError>),
-    /// Of all others, from which nothing follows: what, and whether it was done.
+    /// Result of a job that needs no follow-up, with its description for the log.
     Other(&'static str, Result<(), StorageError>),
 }
 
 impl Job {
-    /// Does it. May wait for the disk.
+    /// Runs the job. May block on disk I/O.
     pub fn run(self, store: &Store) -> Done {
         match self {
             Job::Sweep(Sweep { pass, until, limit }) => Done::Swept(store.sweep(pass, until, limit)),
@@ -165,7 +166,7 @@ impl Job {
             Job::RaiseHorizons(raised) => Done::HorizonsRaised(store.raise_purge_horizons(&raised)),
             Job::Purge { slots, keys } => Done::Purged(store.purge_slots(&slots, keys)),
             Job::LookForKept { ring, keeper, clock, forget_before } => {
-                // Intents are read first: one that is applied meanwhile may leave a hint.
+                // Read intents before hints: an intent that is applied in between may leave a hint.
                 let floor =
                     |intents: Hlc| kept::floor(store, &ring, keeper, clock.min(intents), forget_before);
                 Done::Kept(TransactionTable::oldest_logged_row(store).and_then(floor))

@@ -1,16 +1,18 @@
-//! The control plane of a node: everything that goes on by itself, behind one core.
+//! The control plane of a node: all background tasks, driven by one state machine.
 //!
-//! Its *parts* have cores of their own: how there comes to be a cluster ([`crate::forming`]), the time ([`crate::clock`]), who
-//! lives ([`crate::gossip`]), what others missed ([`crate::hints`]), whether replicas
-//! agree ([`crate::repair`]), what has expired ([`crate::sweep`]), what is too much ([`crate::evict`]), what may be forgotten and who was away for too long
-//! ([`crate::purge`]). Here they meet: all see the same members, the same peers and the same time.
+//! Each task has its own pure core: bootstrap ([`crate::forming`]), clock synchronization ([`crate::clock`]),
+//! failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
+//! ([`crate::repair`]), the expiry sweeper ([`crate::sweep`]), eviction ([`crate::evict`]), and tombstone GC
+//! with member expiry ([`crate::purge`]). This module gives all of them the same view of the membership, the
+//! peers and the time.
 //!
-//! The shell gives one [`Input`] at a time to [`Control::step`] and carries the [`Effect`]s out. Whatever may wait for the disk
-//! is a [`Job`], which answers by an input. [`Control::next_deadline`] says when time must pass, [`Control::status`] how
-//! everything stands. The server and the simulation run this very core.
+//! The shell passes one [`Input`] at a time to [`Control::step`] and performs the resulting [`Effect`]s. An
+//! operation that may block on disk I/O is a [`Job`], whose result returns as an input.
+//! [`Control::next_deadline`] says when the next tick is due, and [`Control::status`] reports the state. The
+//! server and the simulation run the same core.
 //!
-//! A new part is a core in a module of its own, a [`Part`], and a function here that lets it go on and answers when it wants to
-//! again.
+//! To add a task, write its core in a new module, add a [`Part`], and add a function here that advances the
+//! core and returns its next deadline.
 
 mod agenda;
 mod api;
@@ -62,61 +64,62 @@ use crate::topology::Topology;
 use crate::transition::Transition;
 use crate::wire::Malformed;
 
-/// What goes on only once something has happened.
+/// The deadline of a task that runs only in response to an event.
 const NEVER: MonoMicros = MonoMicros(u64::MAX);
-/// How often is looked whether the node has a time, where something cannot begin without.
+/// Polling interval of tasks that wait for the clock to settle.
 const SETTLE_CHECK: Duration = Duration::from_millis(100);
 
 /// The control plane of one node. See the [module](self).
 pub struct Control {
     options: Options,
     started: MonoMicros,
-    /// Only what it has in memory is looked at here.
+    /// Only the store's in-memory state is accessed here.
     store: Arc<Store>,
     clock: Arc<HybridClock>,
     agenda: Agenda,
     clocks: Clocks,
-    /// While there is no cluster.
+    /// `Some` until the node belongs to a cluster.
     formation: Option<Formation>,
-    /// The document, once the cluster has formed.
+    /// The topology document; `None` before bootstrap.
     topology: Option<Box<Topology>>,
-    /// Who keeps what, or is to. Empty before.
+    /// The current and future replicas of each slot. Empty before bootstrap.
     ring: Arc<Ring>,
-    /// Members whose data has lapsed.
+    /// Expired members.
     lapsed: BTreeSet<NodeId>,
-    /// Since the cluster has formed.
+    /// `None` before bootstrap.
     gossip: Option<Gossip>,
-    /// What it knew of the others after its last round.
+    /// The gossip state of the other members after the last round.
     views: Vec<PeerView>,
     peers: BTreeMap<NodeId, Peer>,
-    /// What peers were last told at once: how it is with the store, and whether the process ends.
+    /// The store state and the shutdown flag, as last announced to peers.
     announced: (StoreState, bool),
     hints: Replay,
-    /// For whom this node keeps some, as peers were last told.
+    /// The targets for which this node holds hints, as last announced to peers.
     kept_for: KeptFor,
     repair: Repair,
-    /// Results that are held back for a while, so that clients have the processor.
+    /// Anti-entropy results that are delayed to leave CPU time for clients, with their release times.
     resting: Vec<(MonoMicros, Done)>,
     sweeper: Sweeper,
     evictor: Evictor,
-    /// Since the node has a time and the cluster has formed.
+    /// `None` until the cluster exists and the clock has settled.
     purge: Option<Purge>,
-    /// Who held purging up when that was said last, and when.
+    /// When the nodes that block tombstone GC were last logged, and which they were.
     held_up: (MonoMicros, Vec<NodeId>),
-    /// Before when this node keeps nothing for others; zero while it does not know.
+    /// The retention floor: this node holds no older data for other nodes. Zero while unknown.
     floor: Hlc,
     absences: Absences,
     transition: Transition,
-    /// This node's part in deciding, and as whom it has it.
+    /// This node's Paxos state, and the voter identity that it belongs to.
     decide: Option<(Voter, Decide)>,
-    /// Until then the log is not told again that nothing can be decided.
+    /// Further Paxos failures are not logged until this time.
     undecided_until: MonoMicros,
     tracking: Tracking,
     upkeep: Upkeep,
 }
 
 impl Control {
-    /// The control plane of a process that starts. Reads what it goes on from in `store`, which may wait for the disk.
+    /// Creates the control plane at process start. Loads its persisted state from `store`, which may block on
+    /// disk I/O.
     #[must_use]
     pub fn new(
         mut options: Options,
@@ -131,7 +134,7 @@ impl Control {
         let verified = or_news(verified, "read which replicas agree: all is compared anew", effects);
         let absences = stored(&store, META_ABSENCES, |bytes| Absences::new(node, bytes, now));
         let absences = or_news(absences, "read who has been away: that is counted anew", effects);
-        // Rows that are kept for others go only after nobody can ask for a further hint of them.
+        // Rows held as a fallback are deleted only after no coordinator can request another hint for them.
         let hints = ReplayConfig { settle: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
         let forming = options.forming.take();
@@ -178,9 +181,9 @@ impl Control {
         control
     }
 
-    /// Takes one input, and lets go on whatever is due.
+    /// Handles one input, then runs all tasks that are due.
     pub fn step(&mut self, here: &Here, input: Input, effects: &mut Vec<Effect>) {
-        // Once clocks are compared another time may count.
+        // A clock comparison during this step may change the current time.
         let here = &mut here.to_owned();
         let now = here.now.mono;
         match input {
@@ -230,12 +233,12 @@ impl Control {
         }
     }
 
-    /// When time must pass next, by [`Input::Tick`], unless there is another input before.
+    /// When the next [`Input::Tick`] is due, unless another input arrives first.
     pub fn next_deadline(&self) -> MonoMicros {
         self.agenda.next()
     }
 
-    /// How everything stands. Looks at every slot: not to be asked many times a second.
+    /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
     pub fn status(&self, now: Now) -> Status {
         let others = self.views.iter().map(|view| view.id);
         Status {
@@ -254,18 +257,18 @@ impl Control {
         }
     }
 
-    /// What came of the last comparison of clocks.
+    /// The result of the last clock comparison.
     pub fn clock(&self) -> Judgement {
         self.clocks.judgement()
     }
 
-    /// The change of the ring that is under way.
+    /// The state of the ring transition.
     #[must_use]
     pub fn transition(&self) -> &Transition {
         &self.transition
     }
 
-    /// Which replicas are known to agree, and as of when, as it is saved.
+    /// The persisted verified times: when each slot was last known to be in sync with each other replica.
     pub fn verified(&self) -> &Verified {
         self.repair.verified()
     }
@@ -286,7 +289,7 @@ impl Control {
         self.formation = None;
         self.enter_epoch(effects);
         self.agenda.soon(Part::Ring, here.now.mono);
-        // Who votes on the time has changed.
+        // The set of nodes that vote on the time has changed.
         self.compare_clocks(here, effects);
         self.gossip_by_topology(here);
         let members = self.ring.members().to_vec();
@@ -353,12 +356,12 @@ impl Control {
         }
     }
 
-    /// Lets the sweeper go on.
+    /// Advances the expiry sweeper.
     fn sweep(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let now = here.now.mono;
         self.sweeper.set_interval(here.settings.sweep_interval);
         if !self.clock.is_settled() {
-            // What has expired only the time can tell.
+            // Expiry depends on the time, so wait for the clock to settle.
             return now + SETTLE_CHECK;
         }
         let sweep = self.sweeper.step(here.now);
@@ -367,7 +370,7 @@ impl Control {
     }
 }
 
-/// What `decode` makes of the document `name`, if there is one.
+/// Reads the metadata record `name` and decodes it. `decode` receives `None` if the record does not exist.
 fn stored<T>(
     store: &Store,
     name: &str,
@@ -377,7 +380,7 @@ fn stored<T>(
     decode(bytes.as_deref()).map_err(|error| StorageError::Damaged { what: error.to_string() })
 }
 
-/// The value of `result`, or news of its error: `what` could not be done.
+/// Returns the value of `result`, or logs that the operation `what` failed.
 fn or_news<T>(result: Result<T, StorageError>, what: &'static str, effects: &mut Vec<Effect>) -> Option<T> {
     result.map_err(|error| effects.push(Effect::News(News::Failed { what, error }))).ok()
 }

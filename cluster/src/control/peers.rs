@@ -1,4 +1,4 @@
-//! Who lives, and who can be given rows: what gossip says and where there are links.
+//! Peer availability: combines the failure detector's verdicts with the state of the links.
 
 use gyre_storage::Slot;
 
@@ -17,23 +17,24 @@ use crate::wire::Malformed;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peer {
     is_linked: bool,
-    /// Gossip takes it for dead.
+    /// Whether the failure detector considers the peer down.
     pub(super) is_down: bool,
     is_full: bool,
 }
 
 impl Control {
-    /// Whether `peer` can be given rows: there is a link, gossip does not take it for dead, and its disk has room.
+    /// Whether `peer` can accept rows: it is connected, not considered down, and has free disk space.
     pub fn takes_rows(&self, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down && !peer.is_full)
     }
 
-    /// The first of the slot's replicas that are up: one is enough to see to what all of them find.
+    /// The slot's primary: its first available replica. The primary alone acts on conditions that every
+    /// replica detects.
     pub(super) fn first_up(&self, slot: Slot) -> Option<NodeId> {
         self.ring.replicas(slot).iter().copied().find(|&id| id == self.options.node || self.takes_rows(id))
     }
 
-    /// Whether `peer` lives, as far as this node or others know.
+    /// Whether `peer` is alive, according to this node's own link or to gossip.
     pub(super) fn is_seen(&self, peer: NodeId) -> bool {
         let is_reached = self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down);
         is_reached || self.view(peer).is_some_and(|view| view.liveness == Liveness::Up)
@@ -43,23 +44,23 @@ impl Control {
         self.peers.iter().filter(|(_, peer)| peer.is_linked).map(|(&id, _)| id).collect()
     }
 
-    /// What gossip knew of `peer` after its last round.
+    /// The gossip state of `peer` after the last round.
     pub(super) fn view(&self, peer: NodeId) -> Option<&PeerView> {
         let place = self.views.binary_search_by_key(&peer, |view| view.id).ok()?;
         self.views.get(place)
     }
 
-    /// There is a link to `peer`, or no longer.
+    /// Handles the opening or closing of the link to `peer`.
     pub(super) fn linked(&mut self, here: &Here, peer: NodeId, is_linked: bool, effects: &mut Vec<Effect>) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
         if is_linked {
-            // Before anything is said that the peer might refuse for this node's clock.
+            // Compare clocks first: the peer might reject later messages if this node's clock is wrong.
             effects.push(ask_for_clock(here, peer));
         }
         self.peer_changed(here, peer, effects);
     }
 
-    /// Tells the parts whether `peer` can be given rows, and asked for some.
+    /// Notifies hinted handoff and anti-entropy whether `peer` is available to send and receive rows.
     pub(super) fn peer_changed(&mut self, here: &Here, peer: NodeId, effects: &mut Vec<Effect>) {
         let takes_rows = self.takes_rows(peer);
         if takes_rows {
@@ -67,14 +68,14 @@ impl Control {
         } else {
             self.hints.peer_down(here.now.mono, peer);
         }
-        // What this node lacks it could not take while its own disk is full.
+        // While its own disk is full, this node could not store the rows that it lacks.
         let is_compared = takes_rows && !self.store.is_full();
         self.with_repair(here, effects, |repair, now, _, wanted| {
             if is_compared { repair.peer_up(peer) } else { repair.peer_down(now, peer, wanted) }
         });
     }
 
-    /// Tells peers at once if this node is about to stop, or how it is with its store if that has changed.
+    /// Notifies peers immediately when this node starts to shut down or the state of its store changes.
     pub(super) fn look_at_store(&mut self, here: &Here, effects: &mut Vec<Effect>) {
         let state = (StoreState::of(&self.store), here.is_stopping);
         if std::mem::replace(&mut self.announced, state) == state {
@@ -85,7 +86,7 @@ impl Control {
         self.announce(here, effects);
     }
 
-    /// Tells peers at once what this node says of itself now.
+    /// Sends this node's current gossip state to peers immediately.
     pub(super) fn announce(&mut self, here: &Here, effects: &mut Vec<Effect>) {
         let (Some(about), Some(gossip)) = (self.about(here), &mut self.gossip) else { return };
         let mut wanted = Vec::new();
@@ -93,7 +94,7 @@ impl Control {
         self.spread(here, wanted, effects);
     }
 
-    /// Gossips with and about the members that the document names, from now on.
+    /// Starts gossip, or updates its member list, from the topology document.
     pub(super) fn gossip_by_topology(&mut self, here: &Here) {
         let now = here.now.mono;
         let (Some(about), Some(topology)) = (self.about(here), &self.topology) else { return };
@@ -113,10 +114,10 @@ impl Control {
         self.agenda.at(Part::Gossip, gossip.due_at());
     }
 
-    /// Lets a round of gossip happen, if it is due.
+    /// Runs a gossip round if one is due.
     pub(super) fn gossip(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let now = here.now.mono;
-        // Before the cluster has formed there is nobody to gossip with.
+        // There are no members to gossip with before bootstrap.
         let (Some(about), Some(gossip)) = (self.about(here), &mut self.gossip) else {
             return NEVER;
         };
@@ -131,7 +132,7 @@ impl Control {
         again
     }
 
-    /// A message of gossip has come.
+    /// Handles a gossip message.
     pub(super) fn hear_gossip(
         &mut self,
         here: &Here,
@@ -179,7 +180,8 @@ impl Control {
         self.peer_changed(here, peer, effects);
     }
 
-    /// What this node says of itself; `None` while it is no member. Its load is the number of its clients.
+    /// This node's own gossip state; `None` if it is not a member. The load is the number of connected
+    /// clients.
     fn about(&self, here: &Here) -> Option<About> {
         let member = self.topology.as_ref()?.members.get(&self.options.node)?.clone();
         let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest.millis()).min();

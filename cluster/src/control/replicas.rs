@@ -1,4 +1,4 @@
-//! Bringing replicas what they lack: hints are replayed, and replicas compared.
+//! Drives replica synchronization: hinted handoff and anti-entropy.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::repair::{self, Repair};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// How many times as long as a step of repair took its result is held back, if it took so long at all: comparing much
-/// then leaves the processor to clients. Hashing anew what was written since the last exchange is the one step that may take
-/// long, and the one that [`Repair`] cannot pace.
+/// If an anti-entropy step takes at least `REST_AFTER`, its result is delayed by this multiple of its
+/// duration, so that large sessions leave CPU time for clients. Rehashing the keys written since the last
+/// session is the only step that can be slow, and [`Repair`] cannot rate-limit it.
 const REST_TIMES: u32 = 4;
 const REST_AFTER: Duration = Duration::from_millis(2);
-/// Hints hold the purging of deletions up, so they wait for at most this part of the grace period.
+/// Hints block tombstone GC, so the hint window is capped at the grace period divided by this.
 const WINDOW_PARTS: u32 = 2;
 
 impl Control {
-    /// Lets the replay of hints go on.
+    /// Advances hint replay.
     pub(super) fn replay_hints(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let settings = &here.settings;
         let window = settings.hint_window.min(settings.grace / WINDOW_PARTS);
@@ -55,7 +55,8 @@ impl Control {
         here.now.mono + self.hints.wait()
     }
 
-    /// Tells everybody at once if this node keeps hints for others than before: reads go by it.
+    /// Notifies the coordinators and peers immediately when the set of hint targets changes, because reads
+    /// depend on it.
     fn tell_kept(&mut self, here: &Here, stats: &[HintStats], effects: &mut Vec<Effect>) {
         let kept_for = KeptFor::of(stats.iter().map(|stats| NodeId(stats.target)));
         if kept_for != self.kept_for {
@@ -65,7 +66,7 @@ impl Control {
         }
     }
 
-    /// A job for hints is done.
+    /// Handles a completed hint job.
     pub(super) fn hints_done(&mut self, here: &Here, done: Done, effects: &mut Vec<Effect>) {
         let now = here.now.mono;
         match done {
@@ -85,7 +86,7 @@ impl Control {
         self.agenda.soon(Part::Hints, now);
     }
 
-    /// Lets repair go on.
+    /// Advances anti-entropy.
     pub(super) fn compare(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let settings = here.settings;
         let is_changing = self.topology.as_ref().is_some_and(|topology| topology.plan.change.is_some());
@@ -97,7 +98,8 @@ impl Control {
         here.now.mono + self.repair.wait()
     }
 
-    /// An operator wants `slots` compared by all of their replicas, or all that this node keeps with all who keep the same.
+    /// Handles an operator's repair request: for `slots` on all of their replicas or, if `None`, for all of
+    /// this node's slots.
     pub(super) fn request_repair(&mut self, here: &Here, slots: Option<&SlotSet>, effects: &mut Vec<Effect>) {
         self.with_repair(here, effects, |repair, _, _, wanted| match slots {
             Some(slots) => repair.request_everywhere(slots, wanted),
@@ -106,7 +108,7 @@ impl Control {
         self.agenda.at(Part::Repair, here.now.mono);
     }
 
-    /// A message of repair has come.
+    /// Handles an anti-entropy message.
     pub(super) fn hear_repair(
         &mut self,
         here: &Here,
@@ -119,7 +121,7 @@ impl Control {
         })
     }
 
-    /// A job for repair is done.
+    /// Handles a completed anti-entropy job.
     pub(super) fn repair_done(&mut self, here: &Here, done: Done, took: Duration, effects: &mut Vec<Effect>) {
         let now = here.now.mono;
         if matches!(done, Done::Repaired(..)) && took >= REST_AFTER {
@@ -148,7 +150,7 @@ impl Control {
         self.agenda.soon(Part::Repair, now);
     }
 
-    /// Takes the results that have been held back for long enough.
+    /// Processes the delayed results that are now due.
     pub(super) fn go_on_rested(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let now = here.now.mono;
         let (due, resting) =
@@ -159,7 +161,8 @@ impl Control {
         self.resting.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
     }
 
-    /// Calls the core of repair with the time and this node's hybrid clock, and passes on what it wants.
+    /// Calls the anti-entropy core with the monotonic time and the hybrid logical clock, and translates its
+    /// effects.
     pub(super) fn with_repair<R>(
         &mut self,
         here: &Here,

@@ -1,4 +1,4 @@
-//! Changing the ring: drives [`Transition`], and has the owners [decide](crate::decide) its steps.
+//! Ring transitions: drives [`Transition`], and has the owners agree on each step by [Paxos](crate::decide).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use crate::topology::{Plan, Topology};
 use crate::transition::{self, Around, Known};
 use crate::wire::Malformed;
 
-/// How often is looked whether the ring is as it is wanted.
+/// Interval between checks of whether the ring has its desired layout.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long a proposal may take: then another node may try.
+/// Timeout of a proposal, after which another node may propose.
 const PROPOSAL_TIME_MAX: Duration = Duration::from_secs(5);
-/// How often the log says that nothing can be decided.
+/// Minimum interval between log messages about failed proposals.
 const SAY_EVERY: Duration = Duration::from_secs(60);
 
 impl Control {
-    /// Lets a change of the ring go on.
+    /// Advances the ring transition.
     pub(super) fn change_ring(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         let (now, clock) = (here.now.mono, self.clock.mark(here.now.wall));
         let others = self.known();
@@ -50,7 +50,7 @@ impl Control {
                 transition::Effect::Propose(plan) => {
                     self.with_decide(here, effects, |decide, _, wanted| {
                         if decide.standing().is_none() {
-                            // A plan that could not be decided for its length would not fit into a message either.
+                            // A plan that is too long to propose would not fit in a message either.
                             let _ = decide.propose(clock, now + PROPOSAL_TIME_MAX, plan.encode(), wanted);
                         }
                     });
@@ -61,13 +61,13 @@ impl Control {
         now + LOOK_EVERY
     }
 
-    /// Every coordinator refuses what is asked by an epoch before `epoch`.
+    /// Records that every coordinator now rejects requests from epochs before `epoch`.
     pub(super) fn fenced(&mut self, here: &Here, epoch: u64) {
         self.transition.fenced(epoch, self.clock.mark(here.now.wall));
         self.agenda.soon(Part::Ring, here.now.mono);
     }
 
-    /// Takes part in deciding what follows the present plan.
+    /// Enters the Paxos instance that chooses the successor of the current plan.
     pub(super) fn enter_epoch(&mut self, effects: &mut Vec<Effect>) {
         let Some(topology) = &self.topology else { return };
         let (node, plan) = (self.options.node, &topology.plan);
@@ -78,14 +78,14 @@ impl Control {
             _ => {
                 let me = Voter { node, disk };
                 let decide = stored(&self.store, META_VOTE, |saved| Decide::start(me, epoch, voters, saved));
-                // Without its vote it takes part in nothing.
+                // A node that cannot read its persisted vote must not take part in Paxos.
                 let decide = or_news(decide, "read what this node has voted for", effects);
                 self.decide = decide.map(|decide| (me, decide));
             }
         }
     }
 
-    /// A message about deciding has come.
+    /// Handles a Paxos message.
     pub(super) fn hear_decide(
         &mut self,
         here: &Here,
@@ -101,7 +101,7 @@ impl Control {
         Ok(())
     }
 
-    /// This node's vote is saved, or could not be.
+    /// Handles the result of persisting this node's vote.
     pub(super) fn voted(&mut self, here: &Here, is_durable: bool, effects: &mut Vec<Effect>) {
         self.with_decide(here, effects, |decide, _, wanted| decide.saved(is_durable, wanted));
     }
@@ -128,7 +128,7 @@ impl Control {
                 }
                 decide::Effect::Decided { value, .. } => match Plan::decode(&value) {
                     Ok(plan) => effects.push(Effect::Decided(Box::new(plan))),
-                    // Nobody consents to one.
+                    // Not expected: acceptors reject a plan that does not decode.
                     Err(_) => {
                         let peer = self.options.node;
                         effects.push(Effect::News(News::Refused { peer, what: "plans" }));
@@ -143,7 +143,7 @@ impl Control {
         }
     }
 
-    /// What is known of the other members.
+    /// The observed state of the other members.
     fn known(&self) -> BTreeMap<NodeId, Known> {
         let members = self.topology.iter().flat_map(|topology| topology.present());
         let others = members.map(|member| member.id).filter(|&id| id != self.options.node);
@@ -157,7 +157,7 @@ impl Control {
     }
 }
 
-/// Why a plan that is proposed must not be, as far as this node can see.
+/// Validates a proposed plan against this node's view. The error is the reason for rejecting it.
 fn judge(value: &[u8], topology: &Topology, others: &BTreeMap<NodeId, Known>) -> Result<(), String> {
     let plan = Plan::decode(value).map_err(|error| error.to_string())?;
     if plan.epoch != topology.plan.epoch + 1 {

@@ -1,4 +1,4 @@
-//! Two control planes with a link between them, and stores in memory.
+//! Tests of two connected control planes with in-memory stores.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ struct Node {
     id: NodeId,
     core: Control,
     store: Arc<Store>,
-    /// What it has wanted, in order; messages and jobs are done.
+    /// The effects emitted so far, in order, except messages and jobs, which are executed.
     seen: Vec<Effect>,
 }
 
@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    /// Lets time pass, from one deadline to the next.
+    /// Advances time by `ms`, from deadline to deadline.
     fn run_for(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         loop {

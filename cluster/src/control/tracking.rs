@@ -1,10 +1,11 @@
-//! Which keys change, for clients that keep copies of what they have read ([`crate::tracking`]).
+//! Invalidation for client-side caching: finds the keys that have changed ([`crate::tracking`]).
 //!
-//! While there are any, this node asks itself and every other member which keys have changed there since it asked last. What is
-//! acknowledged at QUORUM is stored by members that answer, so one of them tells, however the row came there: written, repaired or
-//! handed over. If one that counts as alive does not answer in time, it may have something to tell: then all copies go, and nothing may
-//! be kept until it answers or counts as down. So no copy is older than [`Settings::staleness`](super::Settings::staleness), whatever is
-//! lost on the way.
+//! While any client tracks keys, this node polls its own store and every other member for the keys changed
+//! since the last poll. A write acknowledged at QUORUM is stored on members that reply, so at least one of
+//! them reports it, whether the row arrived by a write, a repair or a hint. A member that is considered up
+//! but does not reply in time may have unreported changes. In that case all cache entries are invalidated,
+//! and clients may cache nothing until the member replies or is considered down. No entry is therefore staler
+//! than [`Settings::staleness`](super::Settings::staleness), even if messages are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,40 +19,40 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::tracking::Heard;
 
-/// So often within the bound all are asked.
+/// Number of polls per staleness bound.
 const QUESTIONS: u32 = 20;
 
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     is_on: bool,
-    /// The number of the first change of this node's own that was not told.
+    /// Sequence number of the first local change that has not been reported.
     own: u64,
     members: BTreeMap<NodeId, Member>,
-    /// What was said last of whether copies may be kept.
+    /// Whether clients may cache, as last reported.
     is_informed: bool,
 }
 
-/// What was heard from another member.
+/// Polling state of another member.
 #[derive(Clone, Copy, Debug, Default)]
 struct Member {
-    /// The question under way.
+    /// When the outstanding poll was sent.
     asked_at: Option<MonoMicros>,
-    /// When the last one was asked that was answered: all that had changed by then is known.
+    /// When the last answered poll was sent. All changes up to that time are known.
     known_at: Option<MonoMicros>,
     process: u64,
     next: u64,
 }
 
 impl Tracking {
-    /// Whether all of them have told everything of the last `patience`.
+    /// Whether every member has replied to a poll sent within the last `patience`.
     fn is_complete(&self, now: MonoMicros, patience: Duration) -> bool {
         self.members.values().all(|member| member.known_at.is_some_and(|at| now.since(at) < patience))
     }
 }
 
 impl Control {
-    /// Begins to ask, if clients keep copies now.
+    /// Starts polling if clients have begun to track keys.
     pub(super) fn look_at_tracking(&mut self, here: &Here) {
         if here.are_keys_tracked && !self.tracking.is_on {
             self.tracking.is_on = true;
@@ -59,7 +60,7 @@ impl Control {
         }
     }
 
-    /// Asks what has changed.
+    /// Polls the local store and the other members for changed keys.
     pub(super) fn ask_for_changes(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         if !here.are_keys_tracked {
             if std::mem::take(&mut self.tracking).is_on {
@@ -68,7 +69,7 @@ impl Control {
             return NEVER;
         }
         let (now, staleness) = (here.now.mono, here.settings.staleness);
-        // The rest of the time is for telling the clients.
+        // The last quarter of the bound is reserved for notifying the clients.
         let (pause, patience) = (staleness / QUESTIONS, staleness * 3 / 4);
         let members: Vec<NodeId> =
             self.topology.iter().flat_map(|topology| topology.present()).map(|member| member.id).collect();
@@ -77,7 +78,7 @@ impl Control {
         let before = std::mem::take(&mut self.tracking.members);
         for id in members.into_iter().filter(is_asked) {
             let mut member = before.get(&id).copied().unwrap_or_default();
-            // An answer may be lost.
+            // Retry, since the reply may have been lost.
             if member.asked_at.is_none_or(|at| now.since(at) >= patience / 4) {
                 member.asked_at = Some(now);
                 let question =
@@ -92,7 +93,7 @@ impl Control {
         now + pause
     }
 
-    /// A member wants to know what has changed here.
+    /// Replies to a member's poll with the local changes.
     pub(super) fn answer_changes(
         &self,
         from: NodeId,
@@ -105,7 +106,7 @@ impl Control {
         effects.push(send(from, &Message::Changes { asked_at, process: own, changes }));
     }
 
-    /// A member has told what has changed there.
+    /// Handles a member's reply to a poll.
     pub(super) fn hear_changes(
         &mut self,
         here: &Here,
@@ -113,7 +114,7 @@ impl Control {
         (asked_at, process, changes): (MonoMicros, u64, Changes),
         effects: &mut Vec<Effect>,
     ) {
-        // The answer to an earlier question comes again with the next.
+        // Ignore replies to earlier polls: the reply to the current poll repeats their changes.
         let member = self.tracking.members.get_mut(&from).filter(|member| member.asked_at == Some(asked_at));
         let Some(member) = member else { return };
         let Changes { next, known } = changes;

@@ -1,4 +1,4 @@
-//! Keeping the store in order: keys are counted, damaged files mended, and space is freed on a full disk.
+//! Store maintenance: counts keys, salvages corrupt files, and reclaims space on a full disk.
 
 use std::time::Duration;
 
@@ -8,40 +8,41 @@ use super::agenda::Part;
 use super::{Control, Effect, Here, Job, NEVER, News, or_news};
 use crate::time::MonoMicros;
 
-/// How often it is looked whether damage was met, or the disk is full.
+/// Interval between checks for corruption and for a full disk.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long damage that could not be mended is left alone.
+/// Delay before a failed salvage is retried.
 const MEND_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
-/// Keys counted in a step: a few milliseconds of work.
+/// Keys counted per step: a few milliseconds of work.
 const STEP_KEYS: usize = 4_096;
-/// How long to rest after a step, in times of the step, while nothing is written.
+/// Pause after a step, as a multiple of its duration, while there are no writes.
 const REST: u32 = 1;
-/// While something is, and keys are still to be learnt.
+/// The pause under writes, while the row cache is still learning which keys exist.
 const REST_LEARNING: u32 = 4;
-/// While something is, and all are known: most of what is counted then is soon in doubt again.
+/// The pause under writes once all keys are known. It is long because most new counts soon become stale
+/// again.
 const REST_BUSY: u32 = 49;
-/// How soon to look again when nothing was in doubt, or it could not be read.
+/// Delay before the next step if no count was stale, or if the step failed.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// What is remembered for it.
+/// State of the maintenance tasks.
 #[derive(Default)]
 pub(super) struct Upkeep {
-    /// Rows committed when keys were counted last.
+    /// Number of rows committed at the last counting step.
     rows_counted: u64,
-    /// Commits when all files were merged last; `None` if there was room since.
+    /// Number of commits at the last full compaction; `None` if the disk has had free space since.
     merged_at: Option<u64>,
 }
 
 impl Control {
-    /// Counts keys: all of them after a start, when the row cache also learns which there are, and later those whose number is in
-    /// doubt ([`gyre_storage::Store::settle_counts`]).
+    /// Counts keys. After a start it counts all of them, which also teaches the row cache which keys exist.
+    /// Later it only refreshes stale counts ([`gyre_storage::Store::settle_counts`]).
     pub(super) fn count_keys(here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         effects.push(Effect::Job(Job::Count { now: here.now.wall, keys: STEP_KEYS }));
         NEVER
     }
 
-    /// Some were counted, which `took` so long. Answers whether there are more: `Ok(false)` if none was in doubt.
+    /// Handles a counting step that ran for `took`. `are_more` is `Ok(false)` if no count was stale.
     pub(super) fn keys_counted(
         &mut self,
         here: &Here,
@@ -60,8 +61,8 @@ impl Control {
         self.agenda.at(Part::Count, here.now.mono + if are_more { took * rest } else { PAUSE });
     }
 
-    /// As soon as damage was met on the disk, a copy of all that can be read takes the place of its files. Repair brings back
-    /// what was lost, since the slots are marked.
+    /// Starts salvage as soon as corruption is detected: the readable data replaces the corrupt files. The
+    /// affected slots are marked for repair, so anti-entropy restores the lost rows.
     pub(super) fn mend(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
         if !self.store.damage().is_waiting {
             return here.now.mono + LOOK_EVERY;
@@ -71,7 +72,7 @@ impl Control {
         NEVER
     }
 
-    /// It was tried. Answers of which slots rows may be lost.
+    /// Handles the result of salvage. `lost` holds the slots that may have lost rows.
     pub(super) fn mended(
         &mut self,
         here: &Here,
@@ -84,9 +85,10 @@ impl Control {
         effects.push(Effect::News(News::Mended { lost, has_replicas: self.has_replicas() }));
     }
 
-    /// Frees the space of what was deleted on a full disk: RocksDB merges files as others come, and none do.
+    /// Reclaims the space of deleted data on a full disk. RocksDB compacts only when new files arrive, and on
+    /// a full disk none do.
     pub(super) fn reclaim(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        // What was deleted just before the disk was found full counts as well: it is merged once in any case.
+        // Always compact once, to cover deletions made just before the disk filled up.
         let commits = Some(self.store.commits());
         if !self.store.is_full() {
             self.upkeep.merged_at = None;
@@ -98,7 +100,7 @@ impl Control {
         here.now.mono + LOOK_EVERY
     }
 
-    /// That has ended, and `took` so long.
+    /// Handles a compaction that ran for `took`.
     pub(super) fn reclaimed(
         &mut self,
         here: &Here,
@@ -109,11 +111,11 @@ impl Control {
         if or_news(result, "free what was deleted", effects).is_none() {
             self.upkeep.merged_at = None;
         }
-        // As much rest as work, for those who read.
+        // Pause for as long as the compaction took, to leave capacity for reads.
         self.agenda.at(Part::Reclaim, here.now.mono + took.max(LOOK_EVERY));
     }
 
-    /// Whether other nodes keep what this one does. All slots have as many replicas.
+    /// Whether this node's data has other replicas. All slots have the same number of replicas.
     fn has_replicas(&self) -> bool {
         self.ring.replicas(0).len() > 1
     }

@@ -1,8 +1,9 @@
-//! What a replica does with the row of a read-modify-write that another node leads: it *accepts* the row if it holds exactly what
-//! that was made from.
+//! The replica's side of the compare-and-set (CAS) that commits a read-modify-write (RMW). A replica
+//! *accepts* the primary's row if its own record of the key has the digest that the primary expects.
 //!
-//! The key is locked from the comparison until the row is committed. If the leader needs others as well, this replica *holds* the row
-//! meanwhile, and stores it once the leader says that it is decided.
+//! The key stays locked from the comparison until the row is committed. If the primary needs more than one
+//! acceptor, the CAS has two phases: this replica *prepares* the row, and stores it when the primary sends
+//! the decision to commit.
 
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, Form, Hlc, Record, Row, UnixMillis, Version};
@@ -17,13 +18,14 @@ use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
 
-/// This node's record is being read.
+/// The round that reads the local record.
 const READING: u8 = 1;
-/// The row is being stored.
+/// The round that stores the row.
 const STORING: u8 = 2;
 
 impl Coordinator {
-    /// Stores `row`, which `leader` asks for by `link`, if the record of its key is what `offer` expects; or holds it.
+    /// Handles a CAS request that `leader` sent over `link`. If the local record matches `offer`, stores
+    /// `row`, or only prepares it if `holds` is set.
     pub(super) fn accept(
         &mut self,
         shell: &mut dyn Shell,
@@ -45,7 +47,7 @@ impl Coordinator {
             Lock::Refused => Look::Apart,
         };
         match look {
-            // Mostly nothing more need be kept of it.
+            // Fast path: the common case needs no operation state.
             Look::Same if !holds => return shell.apply(Ticket::Accepted { link, request, key_hash }, row),
             Look::Same => shell.respond(link, &Message::Held { request, held: op.request(0) }),
             Look::Later => {}
@@ -80,7 +82,7 @@ impl Coordinator {
         self.operations.insert(op, row.key, origin, deadline, AnyOperation::Accept(Box::new(accept)));
     }
 
-    /// `leader` says what becomes of the row that is `held` for it.
+    /// Commits or aborts the prepared row `held`, as `leader` has decided.
     pub(super) fn settle(
         &mut self,
         shell: &mut dyn Shell,
@@ -101,9 +103,9 @@ impl Coordinator {
                     Response { from: leader, round: 0, content: Content::Settled { request, is_decided } };
                 self.drive(shell, now, op, |operation, cx| operation.on_response(cx, settled));
             }
-            // The message has come twice: the answer follows.
+            // A duplicate message: the reply follows once the row is stored.
             Some(Phase::Storing) => {}
-            // It was given up, and something else may have been accepted since.
+            // The prepared row was dropped, and another row may have been accepted since.
             _ if is_decided && request != RequestId::NONE => {
                 shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
             }
@@ -112,30 +114,31 @@ impl Coordinator {
     }
 }
 
-/// What a look at the key, which is locked, has shown.
+/// The result of comparing the locked key with a CAS request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Look {
-    /// It holds what the row was made from.
+    /// The record has the expected digest.
     Same,
-    /// It holds the row: the message has come twice.
+    /// The record already contains the row: the request is a duplicate.
     Stored,
     Apart,
-    /// A transaction on the key is in doubt here.
+    /// A transaction on the key is in doubt on this node.
     InDoubt,
-    /// It needs the disk.
+    /// The result is not known yet: the comparison waits for the lock or for a disk read.
     Later,
 }
 
-/// A row that may be accepted.
+/// The preconditions of a CAS request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offer {
     version: Version,
-    /// When the change was asked for.
+    /// When the RMW was requested.
     asked_at: Hlc,
-    /// The digest of what it was made from.
+    /// The expected digest: that of the record from which the primary computed the row.
     made_from: u64,
     quorums: Quorums,
-    /// Whether no change is in doubt that is as new. Else the next try is stamped after it.
+    /// Whether the row is newer than every in-doubt RMW of the key. If not, the CAS fails and the primary
+    /// retries with a later version.
     is_newest: bool,
 }
 
@@ -144,11 +147,11 @@ impl Offer {
         Offer { version, asked_at, made_from, quorums, is_newest: false }
     }
 
-    /// Looks at the key for whoever asks by `link`.
+    /// Compares the local record with the request that arrived over `link`.
     fn look(&mut self, cx: &mut Context<'_>, link: LinkId) -> Look {
         let (key_hash, asked_at) = (cx.key.hash64(), self.asked_at);
         if cx.shell.is_taken_over(key_hash, asked_at) {
-            // That has not heard of it, and would try again.
+            // The sender has missed the primary failover, and would retry unless notified.
             cx.shell.respond(link, &Message::TakeOver { key_hash, asked_at });
             return Look::Apart;
         }
@@ -169,7 +172,7 @@ impl Offer {
     }
 }
 
-/// The answer once the store has taken the row, or has not.
+/// The reply after the store has committed or rejected the row.
 pub(super) fn answer(request: RequestId, content: &Content) -> Message<'static> {
     match *content {
         Content::Refused(reason) => Message::Failed { request, reason },
@@ -177,7 +180,7 @@ pub(super) fn answer(request: RequestId, content: &Content) -> Message<'static> 
     }
 }
 
-/// The answer where nothing is to be stored.
+/// The reply if there is nothing to store.
 fn refusal(request: RequestId, look: Look) -> Message<'static> {
     match look {
         Look::Stored => Message::Applied { request },
@@ -189,12 +192,12 @@ fn refusal(request: RequestId, look: Look) -> Message<'static> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Comparing,
-    /// Waiting for the leader's word.
+    /// Prepared, and waiting for the primary's decision.
     Holding,
     Storing,
 }
 
-/// The body of a row that outlives the buffer it arrived in.
+/// An owned row body, which outlives the receive buffer.
 #[derive(Debug)]
 enum HeldBody {
     String(Bytes, Option<Form>),
@@ -243,16 +246,16 @@ impl AcceptOp {
         Action::Wait
     }
 
-    /// Its leader has given up, as it seems.
+    /// Abandons the CAS because the primary appears to have abandoned it.
     fn give_up(&self, cx: &mut Context<'_>) -> Action {
         match self.phase {
-            // It may still wait.
+            // The primary may still be waiting for a reply.
             Phase::Comparing => self.end(cx, &Message::Apart { request: self.request }),
             Phase::Holding => {
                 cx.shell.doubt(cx.key, self.offer.version);
                 Action::Forget
             }
-            // The lock is needed until that is done.
+            // The lock must be held until the row is committed.
             Phase::Storing => Action::Wait,
         }
     }

@@ -1,4 +1,5 @@
-//! Questions that the shells of other nodes answer: those of publish and subscribe ([`crate::channels`]), and transactions that they run.
+//! RPCs that the shells of other nodes handle: pub/sub requests ([`crate::channels`]) and forwarded
+//! transactions.
 
 use gyre_storage::KeyRef;
 
@@ -14,7 +15,8 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Asks each of `nodes` what `step` says. Ends in [`Outcome::Told`], with the answers of those that are alive and answer in time.
+    /// Sends the request `step` to each of `nodes`. Ends in [`Outcome::Told`], with the replies of the live
+    /// nodes that respond in time.
     pub fn ask(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, nodes: Vec<NodeId>, step: Vec<u8>) {
         self.begin_asking(
             shell,
@@ -24,7 +26,8 @@ impl Coordinator {
         );
     }
 
-    /// Has `node` run `commands` as one transaction. Ends as [`ask`](Coordinator::ask): without an answer it may have been done.
+    /// Runs `commands` as one transaction on `node`. Ends like [`ask`](Coordinator::ask). Without a reply,
+    /// the outcome is unknown.
     pub fn run_at(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, node: NodeId, commands: Vec<u8>) {
         let ask = AskOp { step: commands, is_run: true, awaited: vec![node], answers: Vec::new() };
         self.begin_asking(shell, now, tag, ask);
@@ -35,12 +38,13 @@ impl Coordinator {
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Ask(Box::new(ask)));
     }
 
-    /// Which node is to run a transaction that begins with `key`: the one that leads its changes. `None` if none is alive.
+    /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
+    /// candidate is alive.
     pub fn leader_of(&self, key: KeyRef<'_>, quorums: Quorums) -> Option<NodeId> {
         self.env.replicas(key, quorums).leaders().next()
     }
 
-    /// The name under which this node changes the collection of `key`.
+    /// The writer ID under which this node modifies the collection at `key`.
     pub fn pusher(&self, key: KeyRef<'_>) -> u64 {
         self.env.pusher(key.slot())
     }
@@ -49,7 +53,7 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) struct AskOp {
     step: Vec<u8>,
-    /// It is a transaction.
+    /// Whether the request is a transaction.
     is_run: bool,
     awaited: Vec<NodeId>,
     answers: Vec<(NodeId, Vec<u8>)>,
@@ -85,7 +89,7 @@ impl Operation for AskOp {
         self.advance()
     }
 
-    /// Ends with what is known.
+    /// Ends with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         self.awaited.clear();
         self.advance()

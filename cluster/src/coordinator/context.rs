@@ -1,4 +1,4 @@
-//! What operations see of their coordinator: its settings, its peers, its clock, timers and counters.
+//! The coordinator state that operations can access: configuration, peers, clock, timers and statistics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,33 +28,38 @@ use crate::time::{MonoMicros, Now};
 pub struct CoordinatorConfig {
     /// This node.
     pub node: NodeId,
-    /// Which worker of the node this coordinator belongs to.
+    /// The index of the worker that owns this coordinator.
     pub worker: u16,
     /// Differs after every start, so that a receipt of an earlier process matches no ledger entry. The default is `actor`, which
     /// suffices if that is new after every start.
     pub process: u64,
-    /// The actor of this node's counter and sibling cells. It must be new after every start that may have lost rows (an
-    /// unclean stop without `appendfsync always`, a lost disk): two rows of one actor, of which the newer knows less,
-    /// lose increments and siblings. Not 0, which is [`gyre_storage::siblings::PLAIN`].
+    /// The actor of this node's counter and sibling cells. It must change after every start that may have
+    /// lost rows (an unclean stop without `appendfsync always`, a lost disk): otherwise a newer row of the
+    /// actor, computed from less data, replaces an older one and loses increments or siblings. Must not be 0,
+    /// which is [`gyre_storage::siblings::PLAIN`].
     pub actor: u64,
-    /// Under which name this node pushes elements into lists: all of its workers share it. It is new after every start, and after every change
-    /// that may be stored elsewhere but not here: a [floor](gyre_storage::Elements::floor_above) says that all was seen that has this name.
+    /// The writer ID under which this node pushes list elements, shared by all its workers. It changes after
+    /// every start, and after every RMW that may be stored on other replicas but not locally, because a [trim
+    /// watermark](gyre_storage::Elements::floor_above) asserts that all elements with this ID have been seen.
     pub pusher: Arc<AtomicU64>,
-    /// The node's unfinished transactions: all of its workers share them.
+    /// The node's unfinished transactions, shared by all its workers.
     pub transactions: Arc<TransactionTable>,
-    /// How long a read, a write, a read-modify-write, or reading the clocks for a FLUSHDB may take.
+    /// The timeout of a read, a write, a read-modify-write (RMW), and the clock-reading phase of FLUSHDB.
     pub timeout: Duration,
-    /// How long a link on which nothing moves though something is due is waited for. New operations pass a peer over after
-    /// three eighths of it if another one answers.
+    /// How long a link may make no progress while traffic is expected on it. After three eighths of this
+    /// time, new operations skip the peer if another peer is responsive.
     pub stall_timeout: Duration,
-    /// How long each page of a scan may take, and each node to store the horizon of a FLUSHDB.
+    /// The timeout for each page of a scan, and for each node to store the flush version of a FLUSHDB.
     pub scan_timeout: Duration,
-    /// How many operations may be unfinished at a time; more are refused. At most 8,388,608.
+    /// The maximum number of unfinished operations; further ones are rejected. At most 8,388,608.
     pub operations_max: usize,
-    /// How many finished writes may wait for their last acknowledgements, to be counted for WAIT and to leave hints for
-    /// the replicas that stay silent. A write over it does not wait: those that have not answered by then get a hint.
+    /// The maximum number of writes in background completion. Such a write has been answered, but still
+    /// collects acknowledgements, to count them for WAIT and to store hints for unresponsive replicas. A
+    /// write above this limit does not wait: it immediately stores a hint for every replica that has not
+    /// replied.
     pub lingering_max: usize,
-    /// Records of more bytes are compared for a while before they are fetched. Not of strings that are left empty.
+    /// Records larger than this are compared by digest for a while before they are fetched. Strings whose
+    /// values are omitted do not count.
     pub large_bytes: usize,
 }
 
@@ -79,35 +84,36 @@ impl CoordinatorConfig {
     }
 }
 
-/// Everything of the coordinator but its operations.
+/// All coordinator state except the operations.
 pub(crate) struct Environment {
     pub(crate) config: CoordinatorConfig,
     pub(crate) clock: Arc<HybridClock>,
     pub(crate) ring: Arc<Ring>,
-    /// Since which epoch requests have gone by that ring.
+    /// The epoch since which requests have been routed by `ring`.
     pub(crate) epoch: u64,
-    /// What peers ask by an earlier epoch is rejected.
+    /// Peer requests routed by an earlier epoch than this are rejected.
     pub(crate) fence: u64,
-    /// By which peers may still ask, until a fence stands ([`super::fence`]).
+    /// The previous ring, by which peers may route requests until it is fenced ([`super::fence`]).
     pub(crate) former_ring: Option<Arc<Ring>>,
-    /// How it is with this node's store. If that has failed it holds nothing that counts, and others stand in for it.
+    /// The state of the local store. A failed store counts toward no quorum, and fallbacks replace it.
     pub(crate) store: StoreState,
     pub(crate) peers: Peers,
     pub(crate) latency: Latency,
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
     pub(crate) housekeeping: Housekeeping,
-    /// The last read-modify-write that waits for the lock of a key, by the key's hash: others may [join](super::modify) it.
+    /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::modify) its
+    /// group.
     pub(crate) waiting: HashTable<(u64, OpId)>,
-    /// Operations that have ended with one they had joined, to be told.
+    /// Members of finished groups whose outcomes have yet to be delivered.
     pub(crate) ended: Vec<(OpId, Outcome)>,
 }
 
-/// Another replica is asked no earlier than this: turns take some time, too.
+/// The minimum delay of a hedged read, which allows for the duration of event-loop iterations.
 const SLOW_MICROS_MIN: u64 = 2_000;
-/// And no later: what waits this long waits for a node that is stuck.
+/// The maximum delay of a hedged read: a node that takes this long is stuck.
 const SLOW_MICROS_MAX: u64 = 500_000;
-/// When there are too few samples to tell.
+/// The delay of a hedged read while there are too few latency samples.
 const SLOW_MICROS_DEFAULT: u64 = 50_000;
 
 impl Environment {
@@ -132,7 +138,7 @@ impl Environment {
         env
     }
 
-    /// Why nothing can be done now on `replicas`, of which a `quorum` must have a part in it, if so.
+    /// The reason, if any, why an operation that needs a `quorum` of `replicas` cannot start now.
     pub(crate) fn refusal(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
         if !self.clock.is_settled() {
             return Some(Failure::ClockUnsettled);
@@ -140,7 +146,8 @@ impl Environment {
         replicas.unavailable(quorum)
     }
 
-    /// Whose changes of collections in `slot` this node makes: its name, and how far on the way around the ring it comes.
+    /// The writer ID for collections in `slot`: this node's ID combined with its primary rank, which is its
+    /// position in the ring walk from the slot.
     pub(crate) fn pusher(&self, slot: Slot) -> u64 {
         let (here, replicas) = (self.config.node, self.ring.replicas(slot));
         let beyond = || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == here)?);
@@ -148,25 +155,27 @@ impl Environment {
         gyre_collections::actor(self.config.pusher.load(Ordering::Relaxed), rank.unwrap_or(usize::MAX))
     }
 
-    /// Something that this node has pushed into a list may be stored elsewhere, but not here.
+    /// Switches to a new writer ID, because an element that this node pushed may be stored on other replicas
+    /// but not locally.
     pub(crate) fn rename_pusher(&self) {
-        // Odd, so that all names come before one returns; far apart, so that none meets that of another node.
+        // The step is odd, so the sequence has full period, and large, so it does not run into another node's
+        // IDs.
         self.config.pusher.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     }
 
-    /// A version after every one this node has stamped or seen.
+    /// A version later than all that this node has assigned or seen.
     pub(crate) fn stamp(&self, now: Now) -> Version {
         Version { hlc: self.clock.stamp_at(now), node: self.config.node.0 }
     }
 
-    /// When something that begins now was asked for: before everything that is stamped for it. A clock that may not stamp yet names a time
-    /// that is long past.
+    /// The request timestamp of an operation that starts now, which precedes every version assigned to it.
+    /// Until the clock may assign versions, the result is a time far in the past.
     pub(crate) fn asked_at(&self, now: Now) -> Hlc {
         if self.clock.is_settled() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
-    /// A version that stays ahead of what others stamp for about as long as `lead`: so long it takes to arrive. A clock that is too
-    /// far ahead of the time already does not go further.
+    /// A version that stays ahead of other nodes' new versions for about `lead`, the time that the row needs
+    /// to arrive. A clock that is already too far ahead of the wall clock is not advanced further.
     pub(crate) fn stamp_ahead(&self, now: Now, lead: Duration) -> Version {
         let lead_ms = u64::try_from(lead.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
         if self.clock.ahead_ms(now.wall).saturating_add(lead_ms) <= self.clock.drift_ms_max() / 4 {
@@ -181,15 +190,15 @@ impl Environment {
     }
 }
 
-/// What an operation is given with every input.
+/// The context that an operation receives with every input.
 pub(crate) struct Context<'a> {
     pub(crate) env: &'a mut Environment,
     pub(crate) shell: &'a mut dyn Shell,
     pub(crate) now: Now,
     pub(crate) op: OpId,
-    /// Its key, if it has one.
+    /// The operation's key, if it has one.
     pub(crate) key: KeyRef<'a>,
-    /// When its time is up: may be changed, by beginning one of the [`Timers`].
+    /// The operation's deadline. The operation may change it by starting one of the [`Timers`].
     pub(crate) deadline: MonoMicros,
 }
 
@@ -208,7 +217,8 @@ impl<'a> Context<'a> {
         node == self.env.config.node
     }
 
-    /// Reads the key in this node's store, for a read at `level`. `None`: the record will come as a response.
+    /// Reads the key from the local store, for a read at `level`. Returns `None` if the record will arrive
+    /// later as a response.
     pub(crate) fn read_here(&mut self, round: u8, wanted: Wanted, level: impl Into<Level>) -> Option<Record> {
         let request = self.op.request(round);
         let ticket = match wanted {
@@ -218,17 +228,18 @@ impl<'a> Context<'a> {
         self.env.read_committed(self.shell, self.now.mono, ticket, self.key, level.into())
     }
 
-    /// Sends a request to a peer. `false` if that cannot be.
+    /// Sends a request to a peer. Returns `false` if it cannot be sent.
     pub(crate) fn send(&mut self, node: NodeId, message: &Message<'_>) -> bool {
         self.env.is_alive(node) && self.shell.send(node, message)
     }
 
-    /// The operation is [told](super::operation::Operation::on_slow) when a few milliseconds have passed.
+    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) in a few milliseconds.
     pub(crate) fn poll_soon(&mut self) {
         self.env.timers.polls.push_back((self.now.mono, self.op));
     }
 
-    /// After the usual time of an answer the operation is told that it is [slow](super::operation::Operation::on_slow).
+    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) after the 99th percentile of
+    /// reply latency.
     pub(crate) fn watch_for_slowness(&mut self) {
         let micros = self.env.latency.p99().unwrap_or(SLOW_MICROS_DEFAULT);
         let delay = Duration::from_micros(micros.clamp(SLOW_MICROS_MIN, SLOW_MICROS_MAX));

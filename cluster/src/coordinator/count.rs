@@ -1,4 +1,5 @@
-//! Counting keys: each slot by one of its replicas, which keep counts ([`gyre_storage::Store::count_keys`]).
+//! Cluster-wide key counts. Replicas maintain counts ([`gyre_storage::Store::count_keys`]), and one replica
+//! reports each slot.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
 impl Coordinator {
-    /// Counts the live keys of `slots`, asking one replica of each. Ends in [`Outcome::Counted`].
+    /// Counts the live keys of `slots`, querying one replica per slot. Ends in [`Outcome::Counted`].
     pub fn count(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, slots: &SlotSet) {
         let count = CountOp { left: slots.clone(), ..CountOp::default() };
         let origin = Origin::admin(tag, Consistency::One);
@@ -26,20 +27,21 @@ impl Coordinator {
 
 #[derive(Debug, Default)]
 pub(crate) struct CountOp {
-    /// What nobody was asked for yet.
+    /// The slots that have not been requested yet.
     left: SlotSet,
-    /// Who was asked for what, and has not answered yet. A node may be asked again, for what another one cannot tell.
+    /// Outstanding requests: node, round and slots. A node may get a further request for the slots of a node
+    /// that failed.
     asked: Vec<(NodeId, u8, SlotSet)>,
-    /// The number of the last question.
+    /// The round of the latest request.
     round: u8,
-    /// Who cannot tell.
+    /// The nodes that failed to report counts.
     failed: Vec<NodeId>,
-    /// By database number.
+    /// The totals, indexed by database number.
     counts: Vec<KeyCount>,
 }
 
 impl CountOp {
-    /// Asks for the keys of what is left, and ends when nothing is.
+    /// Requests the remaining slots, and finishes when all have been counted.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         while !self.left.is_empty() {
             let Some(shares) = self.shares(cx) else {
@@ -69,10 +71,11 @@ impl CountOp {
         Action::Finish(Outcome::Counted(std::mem::take(&mut self.counts)))
     }
 
-    /// Who is to count what: this node if it is a replica, else the first one that is alive. `None` if a slot has nobody.
+    /// Assigns each remaining slot to this node if it is a replica, otherwise to the first live replica.
+    /// Returns `None` if a slot has no usable replica.
     fn shares(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
         let can_tell = |node: &NodeId| cx.env.is_alive(*node) && !self.failed.contains(node);
-        // What is new is kept from full disks.
+        // A node with a full disk receives no new writes, so its counts may be stale.
         let knows_all = |node: &NodeId| can_tell(node) && !cx.env.is_full(*node);
         let here = Some(cx.env.config.node).filter(knows_all);
         let (mut own, mut shares) = (SlotSet::default(), BTreeMap::<NodeId, SlotSet>::new());

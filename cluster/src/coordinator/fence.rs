@@ -1,8 +1,9 @@
-//! By which plan requests go, and fences against those that go by an earlier one ([`crate::transition`]).
+//! Epoch fencing: rejects requests that were routed by an outdated ring plan ([`crate::transition`]).
 //!
-//! When whom requests ask changes, operations under way go on as they began. Once all of those have ended, this worker is
-//! *routed* by the new epoch, and tells its peers so, by the links that its requests take. So nothing is added to a request.
-//! Behind a fence it does nothing for a worker that has not told it.
+//! When routing changes, operations in flight keep their replicas. Once all of them have ended, this worker
+//! is *routed* by the new epoch. It announces that to its peers on the links that carry its requests, so
+//! individual requests need no epoch field. Once a fence is in place, this worker rejects the requests of
+//! every worker that has not announced the fence's epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,34 +15,34 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 
-/// How soon a peer is told again that could not be.
+/// The delay before an announcement that could not be sent is retried.
 const TRY_AFTER: Duration = Duration::from_millis(100);
 
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
-    /// All operations under way began by this one or a later one.
+    /// Every operation in flight began in this epoch or a later one.
     routed: u64,
-    /// The number of the last operation that began before the present epoch.
+    /// The number of the last operation that began before the current epoch.
     last_before: u32,
-    /// Peers that are yet to be told `routed`, and when to try again.
+    /// The peers to which `routed` has yet to be announced, and the time of the next attempt.
     untold: Vec<NodeId>,
     try_at: MonoMicros,
-    /// What the workers of peers have told, by the links that their requests take, ascending.
+    /// The epochs that peer workers have announced, sorted by the link that carries their requests.
     told: Vec<(LinkId, u64)>,
 }
 
 impl Coordinator {
-    /// Begins where the process before had ended: requests go by the plan of this epoch, and a fence against earlier ones, which
-    /// that process may have put up, stands again. To be called before any link is there.
+    /// Resumes at `epoch` after a restart: routes by its plan, and restores the fence against earlier epochs
+    /// that the previous process may have set. Must be called before any link is up.
     pub fn begin_at(&mut self, epoch: u64) {
-        // There is none before the first.
+        // No epoch precedes the first, so there is nothing to fence.
         (self.env.epoch, self.env.fence) = (epoch, if epoch > 1 { epoch } else { 0 });
         self.routing = Routing { routed: epoch, ..Routing::default() };
     }
 
-    /// Uses a new ring, by which requests go since the epoch `routed_since`. Operations in flight keep the replicas they began
-    /// with.
+    /// Installs a new ring, whose routing has applied since the epoch `routed_since`. Operations in flight
+    /// keep their replicas.
     pub fn set_ring(&mut self, ring: Arc<Ring>, routed_since: u64) {
         let former = std::mem::replace(&mut self.env.ring, ring);
         self.env.update_live();
@@ -52,9 +53,11 @@ impl Coordinator {
         }
     }
 
-    /// Refuses from now on what is asked by an epoch before `epoch`. `false`: it does not, since a peer, or an operation of its
-    /// own, may still ask so. If `is_forced`, only its own ones matter. Also `false` while this node holds an intent from
-    /// before `epoch`: new replicas copy rows, not intents.
+    /// Rejects all further requests that were routed by an epoch before `epoch`.
+    ///
+    /// Returns `false` and sets no fence while a peer or a local operation may still send such requests. With
+    /// `is_forced`, only local operations are considered. Also returns `false` while this node holds an
+    /// intent from before `epoch`, because new replicas copy rows, not intents.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
         let Routing { routed, told, .. } = &self.routing;
         if *routed < epoch || (!is_forced && told.iter().any(|&(_, told)| told < epoch)) {
@@ -67,12 +70,12 @@ impl Coordinator {
         !self.env.config.transactions.has_intent_before(epoch)
     }
 
-    /// The far end has closed this link of its own.
+    /// Forgets `link`, an inbound link that the peer has closed.
     pub fn link_closed(&mut self, link: LinkId) {
         self.routing.told.retain(|&(known, _)| known != link);
     }
 
-    /// The worker whose requests come by `link` is routed by `epoch`.
+    /// Records that the worker at the other end of `link` is routed by `epoch`.
     pub(super) fn told_routed(&mut self, link: LinkId, epoch: u64) {
         let told = &mut self.routing.told;
         match told.binary_search_by_key(&link, |&(known, _)| known) {
@@ -81,7 +84,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells peers when no operation is left that began by an earlier epoch.
+    /// Announces the current epoch to peers once all operations of earlier epochs have ended.
     pub(super) fn tell_routed(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
         let (epoch, Routing { routed, last_before, .. }) = (self.env.epoch, &self.routing);
         let (routed, last_before) = (*routed, *last_before);
@@ -99,13 +102,13 @@ impl Coordinator {
         }
     }
 
-    /// When peers are to be told next, if some are.
+    /// The time of the next announcement attempt, if one is pending.
     pub(super) fn next_telling(&self) -> Option<MonoMicros> {
         let Routing { routed, untold, try_at, .. } = &self.routing;
         (*routed < self.env.epoch || !untold.is_empty()).then_some(*try_at)
     }
 
-    /// There is a new link to `peer`: it is told before anything is asked.
+    /// Announces the epoch on a new link to `peer`, before any request is sent on it.
     pub(super) fn greet(&mut self, shell: &mut dyn Shell, peer: NodeId) {
         let message = Message::Routed { epoch: self.routing.routed };
         if self.env.epoch > 0 && !shell.send(peer, &message) {
@@ -117,14 +120,14 @@ impl Coordinator {
         self.routing.untold.retain(|&untold| untold != peer);
     }
 
-    /// Whether nothing is done of what is asked by `link`.
+    /// Whether the fence rejects the requests that arrive on `link`.
     pub(super) fn is_fenced_off(&self, link: LinkId) -> bool {
         let (told, fence) = (&self.routing.told, &self.env.fence);
         let told = || told.binary_search_by_key(&link, |&(known, _)| known).ok().and_then(|at| told.get(at));
         *fence > 0 && told().is_none_or(|(_, told)| told < fence)
     }
 
-    /// Refuses what is asked by an earlier plan.
+    /// Rejects a request that was routed by an outdated plan.
     pub(super) fn turn_down(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
         self.env.statistics.fenced_off += 1;
         if let Some(request) = message.question().filter(|request| *request != RequestId::NONE) {

@@ -1,11 +1,15 @@
-//! FLUSHDB and FLUSHALL: a deletion horizon on every member, without touching a key.
+//! FLUSHDB and FLUSHALL: stores a *flush version* on every member, which deletes all older rows without
+//! touching any key.
 //!
-//! First every live member's clock is read (which moves this node's clock past it), so that the horizon is after every
-//! write acknowledged before the command. Then the horizon goes to every live member. It is done when so many have it
-//! that every preference list must have as many as the level asks for: all but `replicas - needed`, and this node, which
-//! the same client asks next. It is begun only
-//! when as many clocks were read, so that of every write that was acknowledged at that level one of its replicas was asked.
-//! Members that are down learn of it from the topology document.
+//! 1. The coordinator reads the clock of every live member and advances its own past them, so that the flush
+//!    version is later than every write acknowledged before the command.
+//! 2. It sends the flush version to every live member. The flush succeeds once all but `replicas - needed`
+//!    members have stored it, which guarantees the consistency level in every preference list. This node must
+//!    be among them, because it serves the client's next command.
+//!
+//! The second phase starts only if the same number of clocks were read. Every write that was acknowledged at
+//! that level then has a replica whose clock was read. Members that are down learn the flush version from the
+//! topology document.
 
 use gyre_storage::Version;
 
@@ -22,8 +26,8 @@ use crate::time::Now;
 use crate::topology::Databases;
 
 impl Coordinator {
-    /// Deletes every key of `databases` by a deletion horizon. Only members count, never stand-ins. Ends in
-    /// [`Outcome::Written`].
+    /// Deletes every key of `databases` by storing a flush version. Only members count toward the level,
+    /// never fallbacks. Ends in [`Outcome::Written`].
     pub fn flush(
         &mut self,
         shell: &mut dyn Shell,
@@ -72,13 +76,14 @@ pub(crate) struct FlushOp {
 }
 
 impl FlushOp {
-    /// How many replicas of every slot have the horizon, assuming that all members without it share a slot. `None` before it is sent.
+    /// How many replicas of every slot have the flush version, assuming that all members without it share a
+    /// slot. `None` before it is sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let missing = self.members.len() - self.count(MemberAnswer::Done);
         (self.round == HORIZON).then(|| self.replicas.saturating_sub(missing))
     }
 
-    /// Goes on as far as the answers allow.
+    /// Advances as far as the replies allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         if self.round == CLOCKS {
             if self.count(MemberAnswer::Awaited) > 0 {
@@ -86,7 +91,8 @@ impl FlushOp {
             }
             let alive = self.count(MemberAnswer::Done);
             if alive < self.needed {
-                // What the others have stamped may be on enough replicas, and after the horizon.
+                // A write versioned by an unread clock may have reached a quorum and be later than the flush
+                // version.
                 return Action::fail(Failure::Unavailable { needed: self.needed, alive });
             }
             self.send_horizon(cx);
@@ -108,7 +114,7 @@ impl FlushOp {
 
     fn send_horizon(&mut self, cx: &mut Context<'_>) {
         self.round = HORIZON;
-        // Reading clocks takes nobody long; storing a horizon may.
+        // Reading a clock is fast, but storing a flush version may be slow.
         cx.deadline = cx.env.timers.scans.begin(cx.now.mono, cx.op);
         let (databases, version, request) = (self.databases, cx.env.stamp(cx.now), cx.op.request(HORIZON));
         self.horizon = version;
@@ -169,8 +175,8 @@ impl Operation for FlushOp {
         if self.count(MemberAnswer::Awaited) == 0 { Action::Forget } else { Action::Wait }
     }
 
-    /// A step takes too long. As long as enough clocks were read, those that could not be must not stop the flush: their
-    /// nodes are stuck, and what they stamped meanwhile counts as written at the same time.
+    /// Handles the timeout of a phase. If enough clocks were read, the missing ones must not block the flush:
+    /// those nodes are stuck, and the writes that they have versioned meanwhile count as concurrent with it.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
             return Action::Forget;

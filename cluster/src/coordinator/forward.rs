@@ -1,9 +1,10 @@
-//! Read-modify-writes that this node has forwarded to their primary.
+//! Read-modify-writes (RMWs) that this node has forwarded to their primary.
 //!
-//! When the primary refuses, or falls silent ([`super::peers`]), another replica may lead ([`super::lead`]). An increment that may
-//! have been done is never sent to another node: its client hears so. And it carries a deadline, so that a primary that wakes up, or a
-//! network that comes back, does not do it long after. Nothing is sent again after the primary's link has broken, because the command
-//! may have crashed the primary.
+//! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
+//! primary ([`super::lead`]). An increment that may have been applied is never sent to another node: its
+//! client learns that the outcome is unknown. A forwarded RMW carries a deadline, so that it is not applied
+//! much later, when a paused primary resumes or a network partition heals. Nothing is sent again after the
+//! primary's link has broken, because the command may have crashed the primary.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -21,14 +22,15 @@ use crate::outcome::{Failure, Outcome};
 use crate::receipt::Receipt;
 use crate::time::Now;
 
-/// Long values are given more time: a millisecond for so many bytes.
+/// Large values extend the deadline by one millisecond for this many bytes.
 const BYTES_A_MS: u64 = 1_000;
 
-/// Longer values are not kept here, to be sent once more.
+/// Larger values are not retained for a retry.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// When nobody waits any more for `modify`, forwarded at `now`, by whatever clock another member may have. Not earlier: a
-/// primary that is merely busy must not refuse what is still waited for.
+/// The time after which the coordinator no longer waits for `modify`, forwarded at `now`, with an allowance
+/// for any member's clock drift. It must not be earlier: a primary that is merely busy must not reject a
+/// request that is still awaited.
 pub(crate) fn deadline(env: &Environment, now: Now, modify: &Modify<'_>) -> UnixMillis {
     let patience_ms = u64::try_from(env.timers.forwards.delay.as_millis()).unwrap_or(u64::MAX);
     let long_ms = modify.value_len() as u64 / BYTES_A_MS;
@@ -36,32 +38,33 @@ pub(crate) fn deadline(env: &Environment, now: Now, modify: &Modify<'_>) -> Unix
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
 
-/// The node that has forwarded a read-modify-write here.
+/// The node that forwarded an RMW to this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forwarder {
     pub(crate) node: NodeId,
     pub(crate) deadline: UnixMillis,
-    /// When it began, by that node's clock.
+    /// When the RMW was requested, by the forwarder's clock.
     pub(crate) asked_at: Hlc,
 }
 
-/// A read-modify-write that runs on another node.
+/// An RMW that runs on another node.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     primary: NodeId,
     needed: usize,
-    /// When it began.
+    /// When the RMW was requested.
     asked_at: Hlc,
-    /// What is to be done, if another node may be asked next.
+    /// The request, retained if it may be retried on another node.
     pub(crate) kept: Option<(ModifyBuf, Levels)>,
-    /// Whoever was asked before may have done it.
+    /// Whether a previous primary may have applied the RMW.
     may_be_done: bool,
     /// The receipt that came with the primary's reply.
     pub(crate) receipt: Option<Receipt>,
 }
 
 impl ForwardOp {
-    /// `modify`, of which `needed` replicas must have the row, is with `primary`, since `former` has not done it.
+    /// Tracks `modify`, which was sent to `primary` after the attempt `former`. Its row must reach `needed`
+    /// replicas.
     pub(crate) fn new(
         primary: NodeId,
         needed: usize,
@@ -75,7 +78,7 @@ impl ForwardOp {
         ForwardOp { primary, needed, asked_at, kept, may_be_done, receipt: None }
     }
 
-    /// What follows once nothing will come of it where it is.
+    /// Fails the operation after the current primary has rejected it for `reason`.
     fn fail(&self, reason: Reason) -> Action {
         if self.may_be_done {
             Action::time_out(self.needed, 0)
@@ -84,7 +87,8 @@ impl ForwardOp {
         }
     }
 
-    /// Whether the replicas can tell whether it has been done.
+    /// Whether primary failover is possible, which requires that the replicas can determine whether the RMW
+    /// was applied.
     fn may_be_taken_over(&self) -> bool {
         self.kept.as_ref().is_some_and(|(modify, levels)| {
             modify.may_fail_over() && levels.read.min(levels.write) >= Consistency::Quorum
@@ -114,7 +118,7 @@ impl Operation for ForwardOp {
         }
     }
 
-    /// It may have been done, and nobody will ever tell.
+    /// The RMW may have been applied, and its outcome will remain unknown.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         Action::time_out(self.needed, 0)
     }
@@ -134,7 +138,8 @@ impl Coordinator {
         }
     }
 
-    /// `peer` ends its link to this worker in good order: what it has been asked and has not answered, it has not begun.
+    /// Handles a graceful shutdown of the link by `peer`, which guarantees that it has not started any
+    /// unanswered request.
     pub fn peer_closes(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {
             let is_there = self.operations.get(op).is_some_and(
@@ -149,7 +154,7 @@ impl Coordinator {
     }
 }
 
-/// What the primary of a read-modify-write answers the node that has forwarded it.
+/// The primary's reply to the node that forwarded an RMW.
 pub(crate) fn answer(request: RequestId, outcome: Outcome, receipt: Option<Receipt>) -> Message<'static> {
     let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     let reason = match outcome {
@@ -167,14 +172,14 @@ pub(crate) fn answer(request: RequestId, outcome: Outcome, receipt: Option<Recei
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
         Outcome::Failed(Failure::Large) => Reason::Large,
         Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
-        // Nothing was done, and soon it would be.
+        // Nothing was applied, and the condition is transient.
         Outcome::Failed(Failure::ClockUnsettled | Failure::NobodyLeads) => Reason::NotReplica,
         other => unreachable!("a read-modify-write does not end in {other:?}"),
     };
     Message::Failed { request, reason }
 }
 
-/// What the client hears of that. `needed` replicas must have the row.
+/// Converts the primary's `reason` to the client's error. The row had to reach `needed` replicas.
 fn failure(reason: Reason, needed: usize) -> Failure {
     match reason {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },

@@ -1,8 +1,9 @@
-//! Which keys the clients of a worker ask for most: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) for each while.
+//! Hot key detection for one worker: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) per time
+//! window.
 //!
-//! One request in [`SAMPLED`] is counted. A key that is not among the [`KEYS_MAX`] takes the place of the rarest, and its weight, so that a
-//! key which comes often enough cannot be missed. Deviation: what a key shows is only what was counted since it has its place; it never
-//! shows more than there was.
+//! One request in [`SAMPLED`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces the
+//! least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in the
+//! paper, the reported count excludes the inherited weight, so it is never an overestimate.
 
 use std::time::Duration;
 
@@ -12,28 +13,28 @@ use super::Coordinator;
 use crate::key::KeyBuf;
 use crate::time::MonoMicros;
 
-/// One request in so many is counted: a power of two.
+/// The sampling ratio: one request in this many is counted. Must be a power of two.
 const SAMPLED: u64 = 16;
 const KEYS_MAX: usize = 128;
-/// How long a while is.
+/// The length of a window.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// A key that is asked for often, and how often in a second.
+/// A frequently accessed key, with its rates in requests per second.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotKey {
     pub db: u8,
     pub key: Vec<u8>,
     pub reads: u64,
-    /// Changes that also read are writes.
+    /// Includes read-modify-writes.
     pub writes: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct HotKeys {
-    /// What is being counted.
+    /// The counts of the current window.
     now: Vec<Counted>,
     begun: MonoMicros,
-    /// The while before, and how long it was.
+    /// The counts of the previous window, and its duration.
     last: Vec<Counted>,
     lasted: Duration,
     random: u64,
@@ -45,15 +46,15 @@ struct Counted {
     key: KeyBuf,
     reads: u32,
     writes: u32,
-    /// What is counted, and what the key had before whose place it took.
+    /// The key's count plus the weight inherited from the key that it replaced.
     weight: u32,
 }
 
 impl HotKeys {
-    /// A client reads or writes `key`.
+    /// Samples a client's read or write of `key`.
     #[inline]
     pub(crate) fn note(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
-        // Knuth's generator; the upper bits are the random ones.
+        // Knuth's linear congruential generator. Only the upper bits are sufficiently random.
         self.random =
             self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         if self.random >> 32 & (SAMPLED - 1) == 0 {
@@ -97,12 +98,13 @@ impl HotKeys {
         }
     }
 
-    /// The keys of the last while, or if there was none of this one, in no order.
+    /// The keys of the previous window, or of the current one if the previous one is empty, in no particular
+    /// order.
     fn show(&mut self, now: MonoMicros) -> Vec<HotKey> {
         self.pass(now);
         let (counted, lasted) =
             if self.last.is_empty() { (&self.now, now.since(self.begun)) } else { (&self.last, self.lasted) };
-        // In the first second there is little to go by.
+        // The first second has too few samples to extrapolate from.
         let lasted_ms = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX).max(1_000);
         let rate = |count: u32| u64::from(count) * SAMPLED * 1_000 / lasted_ms;
         let hot = |counted: &Counted| {
@@ -114,7 +116,8 @@ impl HotKeys {
 }
 
 impl Coordinator {
-    /// The keys that clients of this worker ask for most, some of them for certain: about in the last ten seconds.
+    /// The keys that this worker's clients accessed most in roughly the last ten seconds. May include keys
+    /// that are not hot.
     pub fn hot_keys(&mut self, now: MonoMicros) -> Vec<HotKey> {
         self.hot.show(now)
     }
@@ -124,7 +127,7 @@ impl Coordinator {
 mod tests {
     use super::*;
 
-    /// Every tenth request reads one key and every twentieth writes another, among so many that each come once.
+    /// Every tenth request reads one hot key and every twentieth writes another. All other keys occur once.
     fn ask(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
         for number in 0..requests {
             let name = match number % 20 {
@@ -139,7 +142,7 @@ mod tests {
     #[test]
     fn the_hottest_keys_are_found_among_many() {
         let mut hot = HotKeys::default();
-        // 100,000 a second for ten seconds.
+        // 100,000 requests per second for ten seconds.
         ask(&mut hot, MonoMicros(0), 1_000_000);
         let mut keys = hot.show(MonoMicros(10_000_000));
         keys.sort_by_key(|key| std::cmp::Reverse(key.reads + key.writes));

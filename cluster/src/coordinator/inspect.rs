@@ -1,4 +1,4 @@
-//! What every replica of a key holds, for an operator (`GYRE REPLICAS`). Changes nothing, repairs nothing.
+//! `GYRE REPLICAS`: shows an operator each replica's record of a key, without writes or read repair.
 
 use gyre_storage::KeyRef;
 
@@ -13,7 +13,7 @@ use crate::outcome::{Failure, Outcome, ReplicaState};
 use crate::time::Now;
 
 impl Coordinator {
-    /// What every replica of `key` holds. Ends in [`Outcome::Replicas`].
+    /// Reads the record of `key` from every replica. Ends in [`Outcome::Replicas`].
     pub fn replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         let inspect = AnyOperation::Inspect(Box::default());
         self.begin(shell, now, Origin::admin(tag, Consistency::One), key, inspect);
@@ -22,12 +22,12 @@ impl Coordinator {
 
 #[derive(Debug, Default)]
 pub(crate) struct InspectOp {
-    /// By replica; `None` while it is awaited.
+    /// Each replica's state; `None` while its reply is outstanding.
     answers: Vec<(NodeId, Option<ReplicaState>)>,
 }
 
 impl InspectOp {
-    /// Ends once every replica has answered or cannot.
+    /// Ends once every replica has replied or failed.
     fn advance(&mut self) -> Action {
         if self.answers.iter().any(|(_, answer)| answer.is_none()) {
             return Action::Wait;
@@ -69,7 +69,7 @@ impl Operation for InspectOp {
         self.advance()
     }
 
-    /// Ends with what is known.
+    /// Ends with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
         for (_, answer) in &mut self.answers {
             answer.get_or_insert(ReplicaState::Silent);

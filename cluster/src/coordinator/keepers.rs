@@ -1,11 +1,14 @@
-//! Replicas that are back, and may lack rows that others still keep for them.
+//! Reads during hinted handoff: a replica that has returned may lack rows that hint holders still store for
+//! it.
 //!
-//! While a replica was away others stood in for it, and a write may have been acknowledged by them alone. So a replica that has
-//! not got everything yet is *stale*: its answer to a read counts only together with those of its *keepers*, the nodes that
-//! keep hints for it and are no replicas of the key. Mostly there are enough other replicas, and neither is asked.
+//! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
+//! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts only
+//! together with the replies of its *hint holders*, the nodes that store hints for it and are not replicas of
+//! the key. Usually enough other replicas are available, and the read contacts neither.
 //!
-//! Who keeps hints for whom gossip tells ([`KeptFor`]). That takes a moment. So for a while after a node is back anybody may
-//! keep some for it; and for this node, if it had no peers at all before.
+//! Gossip reports which nodes hold hints for which targets ([`KeptFor`]), but with a delay. For a short time
+//! after a node returns, every node is therefore assumed to hold hints for it. The same applies to this node
+//! if it previously had no peers.
 
 use std::time::Duration;
 
@@ -19,29 +22,30 @@ use crate::level::Quorums;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// By then gossip has told who keeps hints for a node that is back: that goes to all at once, and to a node that has just started
-/// with its first exchanges.
+/// The time within which gossip reports the hint holders of a returned node. That state is broadcast to all
+/// nodes, and a node that has just started receives it in its first gossip rounds.
 const TOLD_WITHIN: Duration = Duration::from_secs(3);
-/// How many nodes clockwise of a key's replicas may have stood in for them: those that did are the first that were alive.
+/// How many nodes clockwise from a key's replicas may have served as fallbacks. The first live ones are
+/// chosen.
 const STAND_INS_MAX: usize = 8;
 
-/// What a worker knows of that. Empty nearly always.
+/// A worker's view of the hint holders. Almost always empty.
 #[derive(Debug, Default)]
 pub(crate) struct Keepers {
-    /// Who keeps hints, and for whom, in their own words.
+    /// Each hint holder and the targets that it has announced.
     known: Vec<(NodeId, KeptFor)>,
-    /// Who is back since when; `None` until the time is known.
+    /// Nodes that returned recently, and when; `None` until the next tick supplies the time.
     returned: Vec<(NodeId, Option<MonoMicros>)>,
 }
 
 impl Keepers {
-    /// `node` is back, or this is a new process on it.
+    /// Records that `node` is reachable again or has restarted.
     pub(crate) fn note_return(&mut self, node: NodeId) {
         self.returned.retain(|(known, _)| *known != node);
         self.returned.push((node, None));
     }
 
-    /// Time has passed. Cheap while nobody is back since a moment ago.
+    /// Expires old entries of `returned`. Cheap unless a node has returned recently.
     pub(crate) fn pass(&mut self, now: MonoMicros) {
         self.returned.retain_mut(|(_, since)| now.since(*since.get_or_insert(now)) < TOLD_WITHIN);
     }
@@ -53,7 +57,7 @@ impl Keepers {
 }
 
 impl Environment {
-    /// For a read of `key`: marks the owners among `replicas` that are stale, and adds their keepers.
+    /// For a read of `key`, marks the stale owners among `replicas` and adds their hint holders.
     pub(crate) fn add_keepers(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorums: Quorums) {
         let keepers = &self.peers.keepers;
         if keepers.known.is_empty() && keepers.returned.is_empty() || quorums == Quorums::Strict {
@@ -68,7 +72,7 @@ impl Environment {
 }
 
 impl Coordinator {
-    /// `keeper`, which may be this node, says for whom it keeps hints.
+    /// Records the targets for which `keeper`, which may be this node, holds hints.
     pub fn set_kept(&mut self, keeper: NodeId, kept_for: KeptFor) {
         let known = &mut self.env.peers.keepers.known;
         known.retain(|(node, _)| *node != keeper);

@@ -1,16 +1,16 @@
-//! Read-modify-writes that outlive the buffer they arrived in.
+//! Owned read-modify-writes (RMWs), which outlive the receive buffer.
 
 use gyre_storage::KeyRef;
 
 use crate::modify::Modify;
 
-/// Of operations without a key.
+/// The placeholder key of operations that have none.
 pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
 
-/// What most read-modify-writes need beside their value.
+/// The encoded size of most RMWs, excluding their value.
 const FIELDS_BYTES: usize = 16;
 
-/// A read-modify-write that outlives the buffer it came in. Increments need no allocation.
+/// An owned RMW. Increments need no allocation.
 #[derive(Debug)]
 pub(crate) enum ModifyBuf {
     Add(i64),
@@ -42,17 +42,19 @@ impl ModifyBuf {
         }
     }
 
-    /// Whether it may write a cell that only this node writes, from what this node holds: also a list has such cells.
+    /// Whether the RMW may write a single-writer cell, which this node computes from its local record. Lists
+    /// also have such cells.
     pub(crate) fn writes_own_cell(&self) -> bool {
         !matches!(self, ModifyBuf::Other(_))
     }
 
-    /// Whether its row is stored only where what it was made from is held.
+    /// Whether the row is committed by compare-and-set.
     pub(crate) fn is_proposed(&self) -> bool {
         !matches!(self, ModifyBuf::InContext(_))
     }
 
-    /// Whether another replica may repeat it when its primary has fallen silent. An increment must never count twice.
+    /// Whether another replica may retry the RMW if its primary becomes unresponsive. An increment must never
+    /// count twice.
     pub(crate) fn may_fail_over(&self) -> bool {
         matches!(self, ModifyBuf::Run(_) | ModifyBuf::Other(_))
     }

@@ -1,12 +1,15 @@
-//! Who leads a read-modify-write: the key's *primary*, the first of its replicas that is alive, which does them one at a time for each
-//! key. If that is another node they are [forwarded](super::forward).
+//! Primary selection and failover for read-modify-writes (RMWs). A key's *primary* is its first live replica,
+//! which executes the key's RMWs one at a time. Other nodes [forward](super::forward) RMWs to it.
 //!
-//! A node that refuses to lead has done nothing, and the next replica is asked. One that has fallen silent may have done it. Then the next
-//! replica *takes over*, if the change is one that replicas [accept](super::accept):
+//! A node that declines to act as primary has applied nothing, so the coordinator tries the next replica. An
+//! unresponsive primary may have applied the RMW. If the RMW is committed by
+//! [compare-and-set](super::accept), it then *fails over* to the next replica:
 //!
-//! 1. It tells all others, which accept nothing more that the silent one was asked until then.
-//! 2. It reads the key. If nothing there is newer than the question was, the change has not been done, and never will be: now it is.
-//!    Otherwise the client hears that it may have been ([`Failure::Timeout`]).
+//! 1. The new primary fences the old one: it notifies all other replicas, which from then on reject the RMWs
+//!    requested up to that time.
+//! 2. It reads the key. If no row is newer than the request, the old primary has not applied the RMW and
+//!    never will, so the new primary applies it. Otherwise the client learns that the outcome is unknown
+//!    ([`Failure::Timeout`]).
 
 use gyre_storage::{Hlc, KeyRef, Sample};
 
@@ -24,13 +27,13 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
-/// Who was asked to lead a read-modify-write before.
+/// The result of the previous attempt to forward an RMW, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Former {
     Nobody,
-    /// It has done nothing.
+    /// This node rejected the request and applied nothing.
     Refused(NodeId),
-    /// It was asked at this time, has fallen silent, and may have done it.
+    /// The previous primary became unresponsive, and may have applied the RMW.
     Silent(Failover),
 }
 
@@ -43,8 +46,8 @@ pub(crate) struct Failover {
 }
 
 impl Coordinator {
-    /// Does a read-modify-write on `key`'s first live replica, or with sloppy quorums on a stand-in when none is alive.
-    /// Ends in [`Outcome::Modified`] or [`Outcome::Refused`].
+    /// Executes an RMW on the first live replica of `key` or, with sloppy quorums, on a fallback if no
+    /// replica is alive. Ends in [`Outcome::Modified`] or [`Outcome::Refused`].
     pub fn modify(
         &mut self,
         shell: &mut dyn Shell,
@@ -60,14 +63,15 @@ impl Coordinator {
         self.lead(shell, now, origin, key, (modify, levels), Former::Nobody);
     }
 
-    /// Deletes the collection that `key` has, if a majority says that it has expired: somebody may have prolonged it. Ends as
-    /// [`Coordinator::modify`].
+    /// Deletes the collection at `key` if a majority confirms that it has expired, since a client may have
+    /// extended its TTL. Ends like [`Coordinator::modify`].
     pub fn close(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
-        // Whatever runs on it deletes what has expired.
+        // Any run of commands, even an empty one, deletes an expired collection.
         self.modify_by_majority(shell, now, tag, key, &Modify::Run { commands: &[] });
     }
 
-    /// Deletes a key, if a majority says that it was not written since it was sampled. Ends as [`Coordinator::modify`], and replies 1 if so.
+    /// Deletes a key if a majority confirms that it has not been written since it was sampled. Ends like
+    /// [`Coordinator::modify`], with the reply 1 if the key was deleted.
     pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &Sample) {
         let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
         self.modify_by_majority(shell, now, tag, key, &Modify::DeleteIfVersion { version });
@@ -136,7 +140,7 @@ impl Coordinator {
         self.end(shell, origin, Outcome::Failed(failure));
     }
 
-    /// Has another replica lead what was forwarded by `op`.
+    /// Retries the RMW that `op` forwarded on another replica.
     pub(super) fn lead_elsewhere(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, former: Former) {
         let Some(in_flight) = self.operations.remove(op) else { return };
         let (origin, key) = (in_flight.origin, in_flight.key.key());
@@ -147,10 +151,13 @@ impl Coordinator {
 }
 
 impl Environment {
-    /// The places of `key` for a read-modify-write that a peer wants done here. If this node has none, yet every member
-    /// may stand in: the peer sees other replicas down than this node does. Then this node takes the last place, from
-    /// a replica that is down if there is one: its own counter cells must be stored here, and a hint hands them on.
-    /// A peer that has not heard of a new ring yet has it done by the former one. `None` if this node may not.
+    /// The replica set of `key` for an RMW that a peer has forwarded to this node. Returns `None` if this
+    /// node may not act as primary.
+    ///
+    /// If this node is not in the set but sloppy quorums allow any member as a fallback, the peer's view of
+    /// which replicas are down differs from the local one. This node then replaces the last replica,
+    /// preferring one that is down: its own counter cells must be stored locally, and hinted handoff passes
+    /// them on. If the peer has not learned of a new ring yet, the previous ring is used.
     pub(crate) fn led_here(
         &mut self,
         key: KeyRef<'_>,
@@ -171,7 +178,7 @@ impl Environment {
         let here = self.config.node;
         let (mut replicas, _) = self.places(key, modify, levels);
         if self.is_full(here) {
-            // The peer did not know yet. There is a reserve for that.
+            // The peer did not know yet that the disk is full. The store reserves space for this case.
             replicas = replicas.with_full();
         }
         if replicas.index_of(here).is_none() {

@@ -1,8 +1,10 @@
-//! The ledger: the acknowledgement counts of writes that were answered before all of their replicas had replied.
+//! The ledger: the acknowledgement counts of writes that were answered before all of their replicas had
+//! replied.
 //!
-//! Each such write gets the next entry number, which its [`Receipt`] names. While the operation lingers, the entry points to it. Afterwards
-//! only the final count remains, run-length encoded, so the whole history of a healthy cluster is one run. Both parts are bounded, and
-//! exceeding a bound can only lower a count.
+//! Each such write gets the next entry number, which its [`Receipt`] names. During background completion, the
+//! entry points to the operation. Afterwards only the final count remains, run-length encoded, so the whole
+//! history of a healthy cluster is one run. Both parts are bounded, and exceeding a bound can only lower a
+//! count.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! Who gets the lock of a key next, for shells that keep such locks.
+//! Per-key lock queues with wait-die deadlock prevention (Rosenkrantz, Stearns, Lewis 1978), for use by
+//! shells.
 
 use std::collections::VecDeque;
 
@@ -7,17 +8,19 @@ use gyre_storage::{Hlc, Version};
 use crate::node::NodeId;
 use crate::ring::PLACES_MAX;
 
-/// For whom a key is to be locked.
+/// A request for a key's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// Who comes first: the least. Transactions by their age, and then the changes of single keys by the place of the node that leads them, in
-    /// the key's preference list. The node is the one that leads it, or runs the transaction.
+    /// The priority; the lowest value wins. Transactions come first, oldest first. Single-key
+    /// read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference list. The
+    /// `node` field is the RMW's primary or the transaction's coordinator.
     pub rank: Version,
     pub waits_for: Waits,
 }
 
 impl Claim {
-    /// That of a change of a single key, led by `leader`, whose place in the key's preference list is `place`.
+    /// The request of a single-key RMW whose primary `leader` has the index `place` in the key's preference
+    /// list.
     pub(crate) fn of_change(leader: NodeId, place: usize, waits_for: Waits) -> Claim {
         let place = u64::try_from(place).unwrap_or(u64::MAX).min(PLACES_MAX as u64);
         let rank = Version { hlc: Hlc(u64::MAX - PLACES_MAX as u64 + place), node: leader.0 };
@@ -25,45 +28,46 @@ impl Claim {
     }
 }
 
-/// For whom an operation waits that wants a lock, so that nobody waits in a circle.
+/// The holders and waiters behind which a lock request may queue without risking deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Waits {
-    /// For everybody: it has locked nothing else.
+    /// Any: the operation holds no other lock.
     All,
-    /// For those that do not come before it: it has locked other keys, or its leader has locked the key on other nodes.
+    /// Only those of equal or lower priority: the operation holds locks on other keys, or its primary holds
+    /// this key's lock on other nodes.
     Later,
-    /// The same, and for those of its own leader, which has given the key up for them.
+    /// Like `Later`, and also those of its own primary, which has already released the key for them.
     LaterOrOwn,
 }
 
-/// What becomes of a [`Claim`].
+/// The result of a [`Claim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lock {
-    /// The lock is the operation's.
+    /// The operation now holds the lock.
     Taken,
-    /// Another operation has it. [`Coordinator::locked`](super::Coordinator::locked) follows when it is this one's turn, also when it has
-    /// ended meanwhile.
+    /// Another operation holds the lock. The shell calls [`Coordinator::locked`](super::Coordinator::locked)
+    /// when it grants the lock, even if the operation has ended by then.
     Queued,
-    /// Somebody has it or waits for it who comes first. Nothing follows.
+    /// A holder or waiter has higher priority. The request is not queued.
     Refused,
 }
 
-/// A key that is locked, and who waits for it, first come, first served.
+/// A locked key and its FIFO queue of waiters.
 #[derive(Debug)]
 pub struct LockedKey<W> {
-    /// The rank of whoever has it.
+    /// The priority of the lock holder.
     holder: Version,
     waiters: VecDeque<(Version, W)>,
 }
 
 impl<W> LockedKey<W> {
-    /// A key that was free, and is locked for `claim`.
+    /// Locks a free key for `claim`.
     #[must_use]
     pub fn new(claim: Claim) -> LockedKey<W> {
         LockedKey { holder: claim.rank, waiters: VecDeque::new() }
     }
 
-    /// Has `waiter` wait, if its `claim` may.
+    /// Queues `waiter` if its `claim` permits waiting.
     pub fn queue(&mut self, claim: Claim, waiter: W) -> Lock {
         let Claim { rank, waits_for } = claim;
         let mut others = std::iter::once(self.holder).chain(self.waiters.iter().map(|(rank, _)| *rank));
@@ -81,7 +85,8 @@ impl<W> LockedKey<W> {
         Lock::Queued
     }
 
-    /// The lock is given back, and is now that of the waiter returned. `None`: the key is free.
+    /// Releases the lock and grants it to the next waiter, which is returned. Returns `None` if the key is
+    /// now free.
     #[must_use]
     pub fn pass_on(&mut self) -> Option<W> {
         let (rank, waiter) = self.waiters.pop_front()?;

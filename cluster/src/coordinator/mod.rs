@@ -1,37 +1,42 @@
-//! The coordinator: drives operations over the replicas of their keys, and does a replica's part for other nodes'.
+//! The coordinator: runs operations against the replicas of their keys, and serves replica requests from
+//! other coordinators.
 //!
-//! There is one per worker thread. It is a state machine: every method takes the shell, the time and one input, calls
-//! the shell with what is to be done, and returns at once; nothing here waits, reads a clock or opens a socket.
+//! Each worker thread has one. It is a sans-I/O state machine: every method takes the shell, the time and one
+//! input, passes its effects to the shell, and returns immediately. It never blocks, reads a clock or opens a
+//! socket.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `read`, `write`, `modify` | the life of a read, of a write, of a read-modify-write |
-//! | `lead`, `forward` | who leads a read-modify-write; one that another node leads |
-//! | `modify/propose`, `accept` | how read-modify-writes are serial whoever leads: the leader's part, and that of the others |
+//! | `read`, `write`, `modify` | quorum reads, quorum writes, read-modify-writes (RMWs) |
+//! | `lead`, `forward` | primary selection and failover; RMWs forwarded to another node |
+//! | `modify/propose`, `accept` | the compare-and-set that serializes RMWs: primary side and replica side |
 //! | `transaction` | atomic commit of several keys |
-//! | `serve` | what else this node does for the coordinators of others |
-//! | `modify/group` | what waits for one key is changed at once |
-//! | `scan`, `count`, `flush`, `inspect`, `replay`, `ask` | what is rarer |
-//! | `operation` | how operations begin, go on and end |
-//! | `peers`, `replicas`, `keepers` | who is alive; who is asked for a key; who is back and may lack rows |
-//! | `fence` | requests that go by an earlier plan of the ring |
-//! | `hot` | which keys are asked for most |
+//! | `serve` | all other replica requests |
+//! | `modify/group` | group commit of the RMWs that wait for one key |
+//! | `scan`, `count`, `flush`, `inspect`, `replay`, `ask` | less frequent operations |
+//! | `operation` | the lifecycle of operations |
+//! | `peers`, `replicas`, `keepers` | peer liveness; replica selection; stale replicas and their hint holders |
+//! | `fence` | fencing of requests routed by an outdated ring plan |
+//! | `hot` | hot key detection |
 //! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
-//! | `locks` | who gets the lock of a key next |
-//! | `shell` | what the coordinator asks of its surroundings |
+//! | `locks` | per-key lock queues |
+//! | `shell` | the coordinator's interface to its environment |
 //!
-//! How a shell drives it, in each of its turns:
+//! In each event-loop iteration, a shell does the following:
 //!
-//! 1. [`tick`](Coordinator::tick), then the inputs that have come: client operations ([`read`](Coordinator::read),
-//!    [`write`](Coordinator::write), …), peer messages ([`receive`](Coordinator::receive)), links that came or went
-//!    ([`peer_up`](Coordinator::peer_up), [`peer_down`](Coordinator::peer_down)), results of the blocking pool
+//! 1. Call [`tick`](Coordinator::tick), then deliver the pending inputs: client operations
+//!    ([`read`](Coordinator::read), [`write`](Coordinator::write), …), peer messages
+//!    ([`receive`](Coordinator::receive)), link changes ([`peer_up`](Coordinator::peer_up),
+//!    [`peer_down`](Coordinator::peer_down)), results of the blocking pool
 //!    ([`local_record`](Coordinator::local_record), [`scanned`](Coordinator::scanned),
-//!    [`counted`](Coordinator::counted)), locks ([`locked`](Coordinator::locked)).
-//! 2. Commit the batch that [`Shell::apply`] filled, then [`applied`](Coordinator::applied) for each of its tickets.
-//! 3. Flush links and clients; sleep until the next input or [`next_deadline`](Coordinator::next_deadline).
+//!    [`counted`](Coordinator::counted)) and granted locks ([`locked`](Coordinator::locked)).
+//! 2. Commit the batch that [`Shell::apply`] filled, then call [`applied`](Coordinator::applied) for each of
+//!    its tickets.
+//! 3. Flush peer and client connections, then sleep until the next input or
+//!    [`next_deadline`](Coordinator::next_deadline).
 //!
-//! Every operation ends in exactly one [`Shell::finish`]. Clocks travel with every message: the link takes the clock of
-//! what comes in ([`HybridClock::observe`]) before it hands the message over here.
+//! Every operation ends in exactly one [`Shell::finish`]. Every message carries the sender's clock, which the
+//! link observes ([`HybridClock::observe`]) before it passes the message to the coordinator.
 
 mod accept;
 mod ask;
@@ -105,8 +110,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// A coordinator without peers, over `ring` (empty before the cluster has formed). All workers of a node share
-    /// `clock`.
+    /// Creates a coordinator without peers. `ring` is empty before the cluster has bootstrapped. All workers
+    /// of a node share `clock`.
     pub fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Coordinator {
         let (env, operations) = (Environment::new(config, clock, ring), Operations::default());
         Coordinator {
@@ -118,9 +123,9 @@ impl Coordinator {
         }
     }
 
-    /// Takes in a message of peer `from`: an answer to a request of this worker, or a request, whose answer is to reach
-    /// whoever holds the other end of `link`. Messages that are the shell's own business (Topology, Forming,
-    /// Gossip, Exchange, Channels, Ping, Pong) are not looked at.
+    /// Handles a message from the peer `from`: either a reply to one of this worker's requests, or a request
+    /// whose reply goes back over `link`. Ignores the messages that the shell handles itself (Topology,
+    /// Forming, Gossip, Exchange, Channels, Ping, Pong).
     pub fn receive(
         &mut self,
         shell: &mut dyn Shell,
@@ -158,7 +163,7 @@ impl Coordinator {
             Message::Counted { request, counts } => (request, Content::Counted(counts)),
             Message::Told { request, bytes } => (request, Content::Told(bytes.to_vec())),
             Message::ClockReply { request, clock } => {
-                // A clock too far ahead is not followed; the link reports it.
+                // A clock that is too far ahead is ignored here; the link reports it.
                 let _ = self.env.clock.observe(clock, now.wall);
                 (request, Content::Clock)
             }
@@ -170,33 +175,34 @@ impl Coordinator {
         self.deliver(shell, now, from, request, content);
     }
 
-    /// The batch that held the row, or the horizon, of `ticket` is committed, or why it is not.
+    /// Reports the commit result of the batch that contained the row or flush version of `ticket`.
     pub fn applied(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, stored: Result<(), Reason>) {
         self.done(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
-    /// As [`applied`](Coordinator::applied), of a string or a deletion that is committed: but its key has been changed, or is being
-    /// changed, under a later version by who need not have seen it.
+    /// Like [`applied`](Coordinator::applied), for a committed string or tombstone that is superseded: an RMW
+    /// with a later version, finished or in progress, may have missed it.
     pub fn applied_behind_change(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.done(shell, now, ticket, Ok(Content::Overtaken { by_change: true }));
     }
 
-    /// The record that [`Shell::read`] could not give at once; `None` if the store failed.
+    /// Delivers a record that [`Shell::read`] could not return immediately; `None` if the store failed.
     pub fn local_record(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, record: Option<Record>) {
         self.done(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
     }
 
-    /// [`Shell::read`] was asked for a key that has a large collection, which is not in memory, and [is not waited for](gyre_storage::Extent::Ready).
+    /// Reports that the key passed to [`Shell::read`] has a large collection that is not in memory, and that
+    /// the read [does not wait for it to load](gyre_storage::Extent::Ready).
     pub fn too_large(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.done(shell, now, ticket, Err(Reason::Large));
     }
 
-    /// The page that [`Shell::scan`] asked for. `None` if the store failed.
+    /// Delivers the result of [`Shell::scan`]; `None` if the store failed.
     pub fn scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
         self.done(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
     }
 
-    /// The count that [`Shell::count`] asked for, by database number. `None` if the store failed.
+    /// Delivers the result of [`Shell::count`], indexed by database number; `None` if the store failed.
     pub fn counted(
         &mut self,
         shell: &mut dyn Shell,
@@ -207,7 +213,7 @@ impl Coordinator {
         self.done(shell, now, ticket, counts.map(Content::Counted).ok_or(Reason::Storage));
     }
 
-    /// This node's store has done what was asked for `ticket`, or why not.
+    /// Dispatches the local store's result for `ticket`.
     fn done(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, result: Result<Content, Reason>) {
         let failure = result.as_ref().err().copied();
         let content = result.unwrap_or_else(Content::Refused);
@@ -233,7 +239,8 @@ impl Coordinator {
         }
     }
 
-    /// The lock that `op` was waiting for is its own now. If `op` has ended meanwhile the lock is given back at once.
+    /// Grants `op` the lock that it was waiting for. If `op` has already ended, releases the lock
+    /// immediately.
     pub fn locked(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, key_hash: u64) {
         if self.operations.get(op).is_none() {
             return shell.unlock(key_hash);
@@ -254,8 +261,8 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 
-    /// A long message that makes or answers `request` is on its way and has moved at `at`, or what it asks for was still
-    /// under way then: the operation's time counts from there.
+    /// Restarts the timeout of `request` from `at`, when a large request or reply made progress, or the peer
+    /// was still processing the request.
     pub fn moved(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;
@@ -265,8 +272,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends what is due at `now`, asks further replicas where the first are slow, and sees which peers have fallen silent.
-    /// Cheap when nothing is due.
+    /// Expires the deadlines due at `now`, hedges slow reads, and detects unresponsive peers. Cheap when
+    /// nothing is due.
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
         while let Some((op, alarm)) = self.due(now) {
             match alarm {
@@ -280,7 +287,7 @@ impl Coordinator {
         self.tell_routed(shell, now.mono);
     }
 
-    /// The next operation whose time has come.
+    /// The next operation whose timer has fired.
     fn due(&mut self, now: Now) -> Option<(OpId, Alarm)> {
         let (operations, timers) = (&mut self.operations, &mut self.env.timers);
         loop {
@@ -295,8 +302,8 @@ impl Coordinator {
         }
     }
 
-    /// When [`tick`](Coordinator::tick) should come next, as far as known now; earlier does no harm, and later only
-    /// delays. `None` while nothing is under way: then every [`IDLE_TICK`] is enough.
+    /// When [`tick`](Coordinator::tick) is next due, as currently known. An earlier call is harmless, and a
+    /// later one only causes delay. Returns `None` when idle; one call per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
         [env.timers.next(), env.next_look(), env.housekeeping.next_deadline(), self.next_telling()]
@@ -305,22 +312,22 @@ impl Coordinator {
             .min()
     }
 
-    /// Whether the cluster has formed and this node knows its ring.
+    /// Whether the cluster has bootstrapped and this node knows its ring.
     pub fn has_ring(&self) -> bool {
         !self.env.ring.members().is_empty()
     }
 
-    /// How many operations have not ended.
+    /// The number of unfinished operations.
     pub fn in_flight(&self) -> usize {
         self.operations.unfinished()
     }
 
-    /// What was counted so far.
+    /// The statistics collected so far.
     pub fn statistics(&self) -> &Statistics {
         &self.env.statistics
     }
 
-    /// Why an operation on `replicas`, of which a `quorum` must have a part in it, cannot begin, if so.
+    /// The reason, if any, why an operation that needs a `quorum` of `replicas` cannot start.
     fn refusal(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
         self.overload().or_else(|| self.env.refusal(replicas, quorum))
     }

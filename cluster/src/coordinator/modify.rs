@@ -1,20 +1,22 @@
-//! The life of a read-modify-write.
+//! The state machine of a read-modify-write (RMW) on its primary.
 //!
-//! 1. It goes to the key's *primary* ([`super::lead`]).
-//! 2. The primary takes the key's lock, and looks what it holds itself.
-//! 3. A pure function decides what follows from the record ([`crate::modify`]).
-//! 4. The primary [proposes](propose) the row to the other replicas. If one accepts it, that held the same: the row is decided, and
-//!    stored here. The primary gives the lock back and answers once as many have the row as the write level asks for. The row
-//!    lingers like that of a blind write.
+//! 1. The RMW is routed to the key's *primary* ([`super::lead`]).
+//! 2. The primary locks the key and reads its local record.
+//! 3. A pure function computes the reply and the new row from the record ([`crate::modify`]).
+//! 4. The primary [proposes](propose) the row to the other replicas as a compare-and-set (CAS). Once a
+//!    replica with the same record accepts it, the row is decided and the primary stores it. The primary
+//!    releases the lock, and replies when the write level is met. Remaining acknowledgements are collected in
+//!    the background, as for a blind write.
 //!
-//! If nothing is to be written, or all others hold something else, the primary reads the key at the read level ([`super::read`]), and
-//! goes on from there: it answers, or tries again. At ONE, and where stand-ins take the places of too many replicas, nobody is asked: it
-//! writes at the write level ([`super::write`]) what follows from what it has read. Then two nodes that both think they lead the key may
-//! undo each other's changes.
+//! If there is nothing to write, or the CAS conflicts on all other replicas, the primary reads the key at the
+//! read level ([`super::read`]), then replies or retries. At ONE, or if fallbacks replace too many replicas,
+//! there is no CAS: the primary computes the row from that read and writes it at the write level
+//! ([`super::write`]). Two nodes that both act as primary can then lose each other's updates.
 //!
-//! Without acceptors, increments and changes with a context (siblings) write a cell that only this node writes. So they take what this
-//! node holds into account, whoever answers the read, and keep the lock until the row is stored here, even when the client has its
-//! answer: whoever reads the cell next must see it.
+//! Without a CAS, increments and writes with a context (siblings) write a single-writer cell that belongs to
+//! this node. They therefore merge in the local record, whichever replicas serve the read. They also hold the
+//! lock until the row is stored locally, even after the client has its reply, because the next reader of the
+//! cell must see it.
 
 mod group;
 mod locking;
@@ -42,21 +44,21 @@ use crate::modify::{self, Change, Modify, ModifyError, ModifyReply, NewBody};
 use crate::outcome::{Failure, Outcome};
 use crate::time::MonoMicros;
 
-/// How far a read-modify-write has come.
+/// The phase of an RMW.
 #[derive(Debug)]
 enum ModifyPhase {
     /// Waiting behind earlier increments of the key.
     Queueing,
     Locking,
-    /// Waiting for this node's record.
+    /// Waiting for the local record.
     Recalling,
     /// Waiting for another replica to accept the row.
     Proposing,
     Reading(Box<ReadRound>),
-    /// Writing at the write level. This is the reply.
+    /// Writing at the write level. Holds the pending reply.
     Writing(ModifyReply),
-    /// It has ended for whoever waits. What is stored here is still waited for, and unless it is overdue, the last
-    /// acknowledgements.
+    /// Background completion: the reply has been sent. The operation still waits for the local commit and,
+    /// unless overdue, for the remaining acknowledgements.
     Lingering {
         is_overdue: bool,
     },
@@ -68,32 +70,33 @@ pub(crate) struct ModifyOp {
     modify: ModifyBuf,
     levels: Levels,
     replicas: Replicas,
-    /// Who has forwarded it here, if it was not a client.
+    /// The node that forwarded the RMW; `None` for a local client.
     forwarder: Option<Forwarder>,
-    /// When another node was asked for it, which has fallen silent and may have done it.
+    /// After a primary failover, the attempt on the unresponsive primary, which may have applied the RMW.
     taken_over: Option<Failover>,
-    /// When it began, or last began to read.
+    /// When the operation started, or started its latest read.
     fresh_at: MonoMicros,
     phase: ModifyPhase,
-    /// Who may [accept](propose) its row; `None`: nobody is asked.
+    /// The replicas that may [accept](propose) the row; `None` if there is no CAS.
     acceptors: Option<Acceptors>,
-    /// The version of the row that it proposes next.
+    /// The version of the next proposed row.
     version: Version,
-    /// The newest that it has read.
+    /// The newest version read so far.
     seen: Option<Version>,
     proposal: Option<Proposal>,
-    /// Distinguishes the answers of one phase from late ones of the phase before.
+    /// Distinguishes the replies of the current phase from late replies of the previous one.
     round: u8,
     is_locked: bool,
-    /// It is first in the [queue of increments](locking).
+    /// Whether the operation is at the front of the [queue of increments](locking).
     is_first: bool,
-    /// This node's store cannot be read, so that this node has no vote.
+    /// Whether this node has no vote because its store cannot be read.
     is_abstaining: bool,
-    /// What this node holds, if it writes its own cell without acceptors; if it abstains, what it has read.
+    /// The local record, if the RMW writes this node's cell without a CAS. If this node abstains, the result
+    /// of the quorum read.
     own: Record,
-    /// The row it has sent.
+    /// The write of the row, once it has been sent.
     written: Option<WriteRound>,
-    /// Others that are made with it.
+    /// The other RMWs in this group commit.
     group: Group,
 }
 
@@ -127,7 +130,7 @@ impl ModifyOp {
         }))
     }
 
-    /// How many contacts have its row; `None` if it has sent none.
+    /// How many contacts have stored the row; `None` if no row was sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         self.written.as_ref().map(|write| write.quorum.acked())
     }
@@ -145,7 +148,7 @@ impl ModifyOp {
         if self.modify.is_proposed() && !self.is_abstaining {
             self.acceptors = Acceptors::of(&self.replicas, cx.env.config.node, self.levels);
             if self.taken_over.is_some() && self.acceptors.is_none() {
-                // Stand-ins know nothing of what the owners have accepted.
+                // Fallbacks do not know which rows the owners have accepted.
                 return Action::time_out(self.write_quorum().needed(), 0);
             }
             self.take_over(cx);
@@ -154,16 +157,17 @@ impl ModifyOp {
             return self.begin(cx);
         }
         if !cx.shell.accepts_rows() {
-            // Others would take this node's cell, but not this node: the next change would go on from the older one, and
-            // undo this one where it was seen.
+            // Other replicas would store this node's cell, but the local store would not. The next RMW would
+            // then start from the old cell and undo this one on those replicas.
             return self.refuse();
         }
         self.recall(cx)
     }
 
-    /// Begins to make a row.
+    /// Starts an attempt to compute the row.
     fn begin(&mut self, cx: &mut Context<'_>) -> Action {
-        // Others may know more than the majority that would accept what follows from what this node holds.
+        // Other nodes may have newer data than the majority that would accept a row computed from the local
+        // record.
         let must_read = || {
             let may_lack = self.levels.read > Consistency::Quorum || self.with_keepers(cx).has_stale();
             may_lack || self.taken_over.is_some()
@@ -198,7 +202,8 @@ impl ModifyOp {
         }
     }
 
-    /// Proposes what follows from what this node holds, unless that is nothing: then others may know better.
+    /// Computes a row from the local record and proposes it. If there is nothing to write, reads instead,
+    /// since other replicas may have newer data.
     fn propose(&mut self, cx: &mut Context<'_>, acceptors: Acceptors, record: &Record) -> Action {
         if let Some(refusal) = self.elsewhere(cx, record) {
             return refusal;
@@ -235,7 +240,8 @@ impl ModifyOp {
         self.advance(cx)
     }
 
-    /// A replica has the key in a large collection that is not in memory: what is looked at is enough, unless replicas differ beyond that.
+    /// Handles a replica whose collection is large and not in memory. Retries with a projection of the
+    /// accessed elements, or with the whole key if replicas differ outside the projection.
     fn narrow(&self, cx: &Context<'_>) -> Action {
         match cx.key.extent {
             Extent::Ready => Action::Narrow(self.group.places(&self.modify)),
@@ -244,34 +250,37 @@ impl ModifyOp {
         }
     }
 
-    /// Whether it has too little of `record`: what is new must not stand among elements that have expired, so all of them are to be deleted.
+    /// Whether the projection in `record` is insufficient: new elements must not be added among expired ones,
+    /// so all of those must be deleted.
     fn needs_all(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_remains(cx.now.wall)
             && matches!(cx.key.extent, Extent::Places(_))
             && self.modify.modify().value_len() > 0
     }
 
-    /// Whether this worker was paused for so long that whoever has forwarded it has given up.
+    /// Whether this worker was paused for so long that a forwarder has timed out.
     fn is_given_up(&self, cx: &Context<'_>) -> bool {
         self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.is_stale(cx)
     }
 
-    /// Whether this worker was paused since it began to read: another node may have led the key meanwhile.
+    /// Whether this worker was paused since the read began, so that another node may have acted as primary
+    /// meanwhile.
     fn is_stale(&self, cx: &Context<'_>) -> bool {
         cx.env.has_paused_since(self.fresh_at, cx.now.mono)
     }
 
-    /// Ends it before anything was done.
+    /// Fails the operation before it has had any effect.
     fn refuse(&self) -> Action {
         Action::fail(Failure::Unavailable { needed: self.write_quorum().needed(), alive: 0 })
     }
 
-    /// What follows from `record`.
+    /// Computes the reply and the new row from `record`.
     fn apply(&mut self, cx: &Context<'_>, record: &Record) -> Result<Change, ModifyError> {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.modify {
             ModifyBuf::Run(_) => cx.env.pusher(cx.key.slot()),
-            // A proposal in doubt may be stored elsewhere only. The name then changes, so that the next increment does not replace it.
+            // An in-doubt proposal may be stored only on other replicas. The writer ID then changes, so that
+            // the next increment does not overwrite it.
             ModifyBuf::Add(_) if self.acceptors.is_some() => cx.env.pusher(cx.key.slot()).wrapping_add(2),
             _ => config.actor,
         };
@@ -283,7 +292,7 @@ impl ModifyOp {
         change.checked(cx.key)
     }
 
-    /// This node's record is known.
+    /// Continues once the local record has been read.
     fn recalled(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
         if let Some(acceptors) = self.acceptors {
             return self.propose(cx, acceptors, &record);
@@ -292,7 +301,8 @@ impl ModifyOp {
         self.read(cx)
     }
 
-    /// This node may have lost rows of the key, those of its own cells as well. Whatever was acknowledged, a quorum of the others has.
+    /// Continues without this node's vote, because it may have lost rows of the key, including its own cells.
+    /// A quorum of the other replicas covers every acknowledged write.
     fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
         self.levels.read = self.levels.read.max(Consistency::Quorum);
         self.is_abstaining = true;
@@ -305,7 +315,7 @@ impl ModifyOp {
         self.read(cx)
     }
 
-    /// Who is asked when it reads.
+    /// The contacts for a read, including hint holders.
     fn with_keepers(&self, cx: &Context<'_>) -> Replicas {
         let mut replicas = self.replicas;
         cx.env.add_keepers(&mut replicas, cx.key, self.levels.quorums);
@@ -314,7 +324,8 @@ impl ModifyOp {
 
     fn read(&mut self, cx: &mut Context<'_>) -> Action {
         if self.acceptors.is_some() {
-            // The acceptors will compare. And the read may wait for a transaction that needs this lock.
+            // The CAS detects concurrent writes, and the read may wait for a transaction that needs this
+            // lock.
             self.unlock(cx);
         }
         self.fresh_at = cx.now.mono;
@@ -330,7 +341,8 @@ impl ModifyOp {
         self.advance(cx)
     }
 
-    /// Writes what follows from `record`.
+    /// Continues after the quorum read: computes the result from `record`, then replies, writes the row, or
+    /// retries the CAS.
     fn write(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
         if self.is_stale(cx) {
             return if self.is_given_up(cx) { self.refuse() } else { self.read(cx) };
@@ -341,7 +353,7 @@ impl ModifyOp {
         if self.needs_all(cx, record) {
             return Action::Narrow(None);
         }
-        // Stand-ins need not have been asked, and this node may be one.
+        // The read may have skipped fallbacks, and this node may be one.
         let record = &record.merge(&self.own);
         let (change, version) = match self.change(cx, record) {
             Err(refusal) => return Action::Finish(Outcome::Refused(refusal)),
@@ -366,7 +378,8 @@ impl ModifyOp {
         let row = row.row(cx.key, version);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, version);
         if self.modify.writes_own_cell() {
-            // The next change of this node's own cell starts from it, so it must be the newest.
+            // The next update of this node's cell starts from the local copy, so that copy must be the
+            // newest.
             write.required = self.replicas.index_of(cx.env.config.node);
         }
         write.send(cx, &row);
@@ -374,14 +387,15 @@ impl ModifyOp {
         self.advance(cx)
     }
 
-    /// What follows from `record`, and the version of its row.
+    /// Computes the reply, the new row and its version from `record`.
     fn change(&mut self, cx: &mut Context<'_>, record: &Record) -> Result<(Change, Version), ModifyError> {
         if !self.modify.modify().has_context() {
             let change = self.apply(cx, record)?;
             return Ok((change, cx.env.stamp_after(cx.now, record.newest_version())));
         }
         let (modify, actor) = (self.modify.modify(), cx.env.config.actor);
-        // What a node whose clock is wrong has stamped is refused from its clients as it is from itself.
+        // A timestamp from a node with a wrong clock is rejected in a client's context, just as in that
+        // node's own messages.
         let context = modify::seen_in_context(&modify, &Record::ABSENT)?.hlc;
         if context > cx.env.clock.now() && cx.env.clock.observe(context, cx.now.wall).is_err() {
             return Err(ModifyError::ContextAhead);
@@ -392,7 +406,7 @@ impl ModifyOp {
         Ok((modify::apply_in_context(&modify, record, cx.now.wall, dot)?.checked(cx.key)?, version))
     }
 
-    /// Goes on as far as the answers allow.
+    /// Advances as far as the replies allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match (&mut self.phase, &mut self.written) {
             (ModifyPhase::Proposing, Some(write)) => {
@@ -404,7 +418,7 @@ impl ModifyOp {
                     Progress::Blocked => Action::fail(Failure::InDoubt),
                     Progress::Refused => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
-                            // It has given up, and perhaps asked another replica.
+                            // The forwarder has stopped waiting, and may have failed over to another replica.
                             return self.refuse();
                         }
                         cx.env.statistics.repeated += 1;
@@ -435,12 +449,12 @@ impl ModifyOp {
         self.written.as_ref().is_some_and(WriteRound::is_storing)
     }
 
-    /// If it has ended, lets it linger as long as something is being stored here or, once it has written, an acknowledgement
-    /// is outstanding.
+    /// If `action` finishes the operation, moves it to background completion while the local commit or, after
+    /// a successful write, an acknowledgement is outstanding.
     fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.taken_over) {
-            // It may have been done before.
+            // The previous primary may have applied the RMW.
             outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.proposal) {
@@ -449,7 +463,7 @@ impl ModifyOp {
                 cx.env.rename_pusher();
             }
         }
-        // The row is written even if the first member of a group is refused.
+        // The row is written even if the first member of a group fails.
         let is_done = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
             outcome = self.group.end(cx, &outcome);
@@ -493,7 +507,7 @@ impl Operation for ModifyOp {
         if let Content::Held(held) = response.content
             && response.round != self.round
         {
-            // It has gone on without.
+            // The operation has moved on without this replica, so abort its prepared row.
             cx.send(response.from, &Message::Settle { request: RequestId::NONE, held, is_decided: false });
         }
         let is_own = response.round == self.round && cx.is_self(response.from);
@@ -548,7 +562,7 @@ impl Operation for ModifyOp {
         if self.is_storing() {
             return Action::Wait;
         }
-        // Whoever waits for the lock need not wait for the acknowledgements.
+        // Lock waiters need not wait for the acknowledgements.
         self.release(cx);
         let is_overdue = matches!(self.phase, ModifyPhase::Lingering { is_overdue: true });
         let is_settled = self.written.as_ref().is_none_or(WriteRound::is_settled);

@@ -1,6 +1,7 @@
-//! Operations: what may happen to one between its start and its end. Each ends exactly once.
+//! The lifecycle of operations. Each operation ends exactly once.
 //!
-//! Whatever comes reaches an operation by [`Coordinator::drive`]. What it answers [`Coordinator::conclude`] carries out.
+//! [`Coordinator::drive`] passes every input to its operation, and [`Coordinator::conclude`] executes the
+//! action that the operation returns.
 
 use gyre_storage::{KeyCount, KeyRef, KeysPage, Record};
 use slab::Slab;
@@ -34,50 +35,55 @@ use crate::receipt::Receipt;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::PaxosReply;
 
-/// An operation under way. It is told what has happened, does what follows, and answers what is to become of it.
+/// The state machine of an operation in flight. Each method handles one event and returns the next
+/// [`Action`].
 pub(crate) trait Operation {
-    /// Does the first step, for [`Coordinator::begin`]. (Reads, writes and what is forwarded have done theirs before.)
+    /// Performs the first step, for [`Coordinator::begin`]. Reads, writes and forwarded operations perform
+    /// theirs before they are registered.
     fn start(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
-    /// It has asked for [another part](Action::Narrow) of its key.
+    /// Continues after the operation has switched to [another projection](Action::Narrow) of its key.
     fn narrowed(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action;
 
-    /// The replicas that were asked first take longer than usual.
+    /// Called when the first replicas take longer than usual to reply.
     fn on_slow(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action;
 
-    /// Whoever waits is being told, and the operation [lingers](Action::Linger) from now on.
+    /// Called when the outcome is reported and the operation enters [background completion](Action::Linger).
     fn linger(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
-    /// The operation is over: gives back what it holds, and leaves hints for nodes that miss what it wrote.
+    /// Called when the operation is removed: releases its resources, and stores hints for the nodes that
+    /// missed its write.
     fn clean_up(&mut self, _: &mut Context<'_>) {}
 }
 
-/// What is to become of an operation.
+/// The next step in the lifecycle of an operation.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// It goes on.
+    /// Keep waiting for input.
     Wait,
-    /// It is over, and whoever waits is told.
+    /// Remove the operation and report its outcome.
     Finish(Outcome),
-    /// Whoever waits is told (unless another node has done so), and late answers are still taken in.
+    /// Report the outcome, unless another node has done so, and continue to collect late replies in the
+    /// background.
     Linger(Option<Outcome>),
-    /// It is over, and nobody waits.
+    /// Remove the operation without reporting an outcome.
     Forget,
-    /// All of its key is not at hand: it goes on with what is at these places, or waits for all.
+    /// The whole key is not available: continue with the projection to these element IDs or, if `None`, wait
+    /// for the whole key.
     Narrow(Option<Vec<u8>>),
-    /// It was forwarded to this node in vain: another replica is to lead it.
+    /// Forwarding to this primary has failed: retry on another replica.
     Lead(Former),
 }
 
@@ -91,29 +97,30 @@ impl Action {
     }
 }
 
-/// What has come for an operation.
+/// An input for an operation.
 #[derive(Debug)]
 pub(crate) struct Response {
-    /// Who has answered: a peer, or this node itself.
+    /// The node that replied: a peer or this node.
     pub(crate) from: NodeId,
-    /// Which of the operation's rounds of messages it answers.
+    /// The round of the request that this response answers.
     pub(crate) round: u8,
     pub(crate) content: Content,
 }
 
 #[derive(Debug)]
 pub(crate) enum Content {
-    /// A row, a repair or a horizon is stored.
+    /// A row, a repair or a flush version has been stored.
     Applied,
-    /// The same, of a row; but the replica may hold a newer one, or one is on its way that has not seen it.
+    /// The row has been stored but may be superseded: the replica may have a newer row or, if `by_change`, a
+    /// newer read-modify-write (RMW) may have missed this one.
     Overtaken {
         by_change: bool,
     },
-    /// The replica holds something else than what the row was made from.
+    /// A compare-and-set conflict: the replica's record does not have the expected digest.
     Apart,
-    /// The replica keeps the row until it is told what becomes of it by this name.
+    /// The replica has prepared the row, and awaits the decision under this ID.
     Held(RequestId),
-    /// What has been decided of a row that is kept here, and by which request the answer is wanted.
+    /// The decision on a row prepared on this node, and the request ID for the reply.
     Settled {
         request: RequestId,
         is_decided: bool,
@@ -122,36 +129,37 @@ pub(crate) enum Content {
     Prepared,
     Voted(PaxosReply),
     Found(Record),
-    /// The same, of a read of [`Wanted::Versions`](super::shell::Wanted).
+    /// Like `Found`, for a read of [`Wanted::Versions`](super::shell::Wanted).
     Versions(Record),
     Digested(u64),
-    /// A read-modify-write has ended on its primary.
+    /// An RMW has ended on its primary.
     Modified(Result<ModifyReply, ModifyError>, Option<Receipt>),
     Scanned(KeysPage),
     Counted(Vec<KeyCount>),
-    /// What was asked of the shell of another node.
+    /// The reply to an RPC to another node's shell.
     Told(Vec<u8>),
     Clock,
-    /// The lock of the key is this operation's.
+    /// The operation has acquired the key's lock.
     Locked,
     Refused(Reason),
-    /// The node will answer nothing any more. Comes to every operation, whether it has asked that node or not.
+    /// No more replies will arrive from the node. Every operation receives this, even if it has not contacted
+    /// that node.
     Lost,
 }
 
 impl Response {
-    /// Whether it concerns `round`.
+    /// Whether this response applies to `round`.
     pub(crate) fn is_of(&self, round: u8) -> bool {
         self.round == round || matches!(self.content, Content::Lost)
     }
 }
 
-/// Who waits for an operation.
+/// The requester of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
-    /// A client of this node. The outcome is counted as one of this class and level.
+    /// A client of this node. Statistics count the outcome under this class and level.
     Client { tag: Tag, class: OperationClass, level: Consistency },
-    /// A peer that forwarded a read-modify-write here.
+    /// A peer that forwarded an RMW to this node.
     Peer { link: LinkId, request: RequestId },
     /// Background work.
     Nobody,
@@ -163,8 +171,8 @@ impl Origin {
     }
 }
 
-/// The larger ones are boxed: an operation is moved in and out with room for the largest, which reads would double. A
-/// write is not: that would be an allocation for every SET.
+/// Any operation. Large variants are boxed, because every move copies the size of the largest variant, which
+/// reads would double. Writes are not boxed, to avoid an allocation for every SET.
 #[derive(Debug)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
@@ -186,7 +194,7 @@ pub(crate) enum AnyOperation {
 }
 
 impl AnyOperation {
-    /// How many nodes have acknowledged every row that it wrote; `None` if it has sent no row.
+    /// How many nodes have acknowledged every row of the operation; `None` if it has sent no row.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         match self {
             AnyOperation::Write(write) => Some(write.acknowledged()),
@@ -220,19 +228,19 @@ impl AnyOperation {
     }
 }
 
-/// An operation with what is common to all.
+/// An operation with the state that all operations share.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     generation: u32,
     is_lingering: bool,
-    /// The deadline was moved, and no alarm is set for it.
+    /// Whether the deadline was extended and has no timer yet.
     pub(crate) is_put_off: bool,
     pub(crate) origin: Origin,
-    /// Alarms for an earlier time are out of date.
+    /// Timers that fire before this time are obsolete.
     pub(crate) deadline: MonoMicros,
     pub(crate) key: KeyBuf,
     pub(crate) operation: AnyOperation,
-    /// Its entry in the [ledger](super::ledger), if it lingers after a write.
+    /// Its entry in the [ledger](super::ledger), during the background completion of a write.
     pub(crate) ledger_entry: Option<u64>,
 }
 
@@ -244,22 +252,22 @@ pub(crate) struct Operations {
 }
 
 impl Operations {
-    /// How many have not ended for whoever waits.
+    /// The number of operations that have not reported their outcome.
     pub(crate) fn unfinished(&self) -> usize {
         self.slab.len() - self.lingering
     }
 
-    /// The number of the last operation that began. Later ones have greater numbers, until these begin anew.
+    /// The number of the most recently started operation. Numbers increase until they wrap around.
     pub(crate) fn last_number(&self) -> u32 {
         self.generation
     }
 
-    /// Whether an operation is left that began no later than the one of this number.
+    /// Whether any remaining operation started no later than operation `number`.
     pub(crate) fn is_any_as_old_as(&self, number: u32) -> bool {
         self.slab.iter().any(|(_, in_flight)| number.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
 
-    /// The id that the next [`insert`](Operations::insert) must be given.
+    /// The ID that must be passed to the next [`insert`](Operations::insert).
     pub(crate) fn next_id(&mut self) -> OpId {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         let index = u32::try_from(self.slab.vacant_key()).unwrap_or(u32::MAX);
@@ -289,7 +297,7 @@ impl Operations {
         });
     }
 
-    /// Operation `op`, unless it is over.
+    /// The operation `op`, or `None` if it has been removed.
     pub(crate) fn get(&self, op: OpId) -> Option<&InFlight> {
         self.slab.get(op.index as usize).filter(|in_flight| in_flight.generation == op.generation)
     }
@@ -298,7 +306,7 @@ impl Operations {
         self.slab.get_mut(op.index as usize).filter(|in_flight| in_flight.generation == op.generation)
     }
 
-    /// What operation `op` is, unless it is over.
+    /// The state machine of `op`, or `None` if it has been removed.
     pub(crate) fn operation(&mut self, op: OpId) -> Option<&mut AnyOperation> {
         self.get_mut(op).map(|in_flight| &mut in_flight.operation)
     }
@@ -314,7 +322,7 @@ impl Operations {
         self.slab.iter().map(id_of).collect()
     }
 
-    /// The operation that another node has asked for by `link` with this `request`.
+    /// The operation that a peer started with `request` on `link`.
     pub(crate) fn asked_for(&self, link: LinkId, request: RequestId) -> Option<OpId> {
         let is_it = |origin: &Origin| matches!(origin, Origin::Peer { link: by, request: asked } if (*by, *asked) == (link, request));
         self.slab.iter().find(|(_, in_flight)| is_it(&in_flight.origin)).map(id_of)
@@ -326,7 +334,7 @@ fn id_of((index, in_flight): (usize, &InFlight)) -> OpId {
 }
 
 impl Coordinator {
-    /// Begins an operation with its first step, unless there are too many.
+    /// Starts an operation, or rejects it if too many are in flight.
     pub(super) fn begin(
         &mut self,
         shell: &mut dyn Shell,
@@ -343,7 +351,7 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.start(cx));
     }
 
-    /// Has operation `op` take something in. Nothing happens if it is over.
+    /// Passes an input to the operation `op`. Does nothing if it has been removed.
     pub(super) fn drive(
         &mut self,
         shell: &mut dyn Shell,
@@ -359,7 +367,7 @@ impl Coordinator {
         self.conclude(shell, now, op, action);
     }
 
-    /// Does with operation `op` what it has answered.
+    /// Executes the `action` that the operation `op` has returned.
     pub(super) fn conclude(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, action: Action) {
         match action {
             Action::Wait => {}
@@ -407,7 +415,7 @@ impl Coordinator {
         Some(in_flight.origin)
     }
 
-    /// Reports the outcome of an operation, and of those that have joined it. They share its `receipt`.
+    /// Reports the outcomes of an operation and of the members of its group, which share its `receipt`.
     fn end_group(
         &mut self,
         shell: &mut dyn Shell,

@@ -1,15 +1,20 @@
-//! Which peers count as alive: those with a link that are neither suspected nor silent.
+//! Peer liveness for request routing. A peer counts as alive if it has a link and is neither suspected nor
+//! unresponsive.
 //!
-//! A process that is frozen, a machine that is paused, a disk that hangs and a cable that is cut look the same from here:
-//! nothing moves on a link though something is due. Whether such a peer is dead the failure detector decides
-//! ([`crate::gossip`]), and takes its time. Whom to ask needs no such certainty, since asking another node costs a hint at
-//! most. So a peer counts as down for what begins from now on as soon as its link has stood still for three eighths of the
-//! [stall timeout](super::CoordinatorConfig::stall_timeout) while another peer answers. If none does, this node may be the one
-//! that is cut off, or all of them may wait for one disk: then it takes all of it. That long whatever is under way waits for
-//! the peer, too, and no longer. At its first sign of life the peer is one like any other again.
+//! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link makes no
+//! progress although traffic is expected. The failure detector ([`crate::gossip`]) decides whether such a
+//! peer is dead, but it is slow. Routing needs less certainty, because using another node costs at most a
+//! hint.
 //!
-//! A worker that was itself paused finds all its links still. That counts from when it went on, and what it had read before
-//! may have been changed since by whoever stood in for it ([`Environment::has_paused_since`]).
+//! New operations therefore skip a peer once its link has stalled for three eighths of the [stall
+//! timeout](super::CoordinatorConfig::stall_timeout) while another peer responds. If no peer responds, this
+//! node may be the one that is partitioned, or all peers may be waiting for the same disk, so the full
+//! timeout applies. Operations already in flight wait for the peer for the full timeout, and no longer. The
+//! peer is used again as soon as anything arrives from it.
+//!
+//! A worker that was itself paused finds all its links stalled, so it measures stalls from the time it
+//! resumed. Records that it read before the pause may since have been modified by a node that replaced it
+//! ([`Environment::has_paused_since`]).
 
 use std::time::Duration;
 
@@ -27,57 +32,61 @@ use crate::outcome::Failure;
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 
-/// How often a worker without operations should call [`Coordinator::tick`] all the same, so that whoever has fallen silent
-/// meanwhile is known before it is asked.
+/// How often an idle worker should call [`Coordinator::tick`], so that it detects unresponsive peers before
+/// it sends them requests.
 pub const IDLE_TICK: Duration = Duration::from_millis(300);
 
-/// Links are looked at once an operation is under way for so long, and again after as long.
+/// Links are checked once an operation has been in flight for this long, and then at this interval.
 const LATE_AFTER: Duration = Duration::from_millis(50);
-/// A look that comes so much too late says that this worker was paused.
+/// A check that is late by this much indicates that this worker was paused.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// After a start or a long pause, links and the failure detector may take this long to show who is alive.
+/// After a start or a long pause, links and the failure detector may take this long to show which peers are
+/// alive.
 const SETTLES_WITHIN: Duration = Duration::from_secs(3);
 /// After a longer pause, peers may have closed their links.
 const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 
-/// Each look may ask every peer for a sign of life. So with more links than this they are looked at more rarely in proportion,
+/// Each check may ping every peer, so with more links than this the interval between checks grows in
+/// proportion.
 const LINKS_AT_FULL_PACE: usize = 100;
-/// and while nothing is under way with more than this.
+/// The same threshold for an idle worker.
 const IDLE_LINKS_AT_FULL_PACE: usize = 20;
 
-/// What a worker knows of its peers. All lists ascend.
+/// A worker's view of its peers. All lists are sorted.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     pub(crate) linked: Vec<NodeId>,
-    /// Those that the failure detector suspects, with or without a link.
+    /// Peers that the failure detector suspects, with or without a link.
     suspected: Vec<NodeId>,
-    /// Those whose links stand still.
+    /// Unresponsive peers: their links have stalled.
     silent: Vec<NodeId>,
-    /// Those of them for which nothing under way waits any longer.
+    /// Unresponsive peers that have exceeded the stall timeout, so that operations in flight no longer wait
+    /// for them.
     given_up: Vec<NodeId>,
     live: Vec<NodeId>,
-    /// Those whose disks are full, alive or not.
+    /// Peers whose disks are full, whether alive or not.
     full: Vec<NodeId>,
-    /// Whether every member of the ring is alive and takes rows: what is the case nearly always, and then nobody need be
-    /// looked up.
+    /// Whether every ring member is alive and accepts writes. This is the common case, and it saves the
+    /// lookup of each replica.
     pub(crate) is_complete: bool,
-    /// Who may lack rows though it is back.
+    /// Tracks the returned nodes that may still lack rows.
     pub(crate) keepers: Keepers,
-    /// When the links were looked at last.
+    /// When the links were last checked.
     looked_at: MonoMicros,
-    /// When this worker went on after its last pause.
+    /// When this worker resumed after its last pause.
     resumed_at: MonoMicros,
-    /// Some link stands still, and not everything has followed from that.
+    /// Whether a link has stalled but has not reached the stall timeout yet.
     is_alert: bool,
-    /// From when on a peer that counts as down is likely to be down; `None` before the first look.
+    /// The time from which a peer that counts as down is likely to be down; `None` before the first check.
     pub(crate) settled_at: Option<MonoMicros>,
-    /// Whether every member was alive at the last look.
+    /// Whether every member was alive at the last check.
     was_complete: bool,
 }
 
 impl Environment {
-    /// Whether `node` is this node and its store works, or a peer with a link that is neither suspected nor silent.
+    /// Whether `node` is this node with a working store, or a linked peer that is neither suspected nor
+    /// unresponsive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         if node == self.config.node {
             return self.store != StoreState::Failed;
@@ -85,7 +94,7 @@ impl Environment {
         self.peers.live.binary_search(&node).is_ok()
     }
 
-    /// Whether the disk of `node` is full, as far as known.
+    /// Whether the disk of `node` is known to be full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
         if node == self.config.node {
             return self.store == StoreState::Full;
@@ -97,7 +106,7 @@ impl Environment {
         self.is_alive(node) && !self.is_full(node)
     }
 
-    /// Who is alive has changed.
+    /// Recomputes the set of live peers after a state change.
     pub(crate) fn update_live(&mut self) {
         self.statistics.silent.clone_from(&self.peers.silent);
         let before = std::mem::replace(&mut self.peers.live, self.peers.linked.clone());
@@ -105,18 +114,19 @@ impl Environment {
             .live
             .retain(|peer| !self.peers.suspected.contains(peer) && !self.peers.silent.contains(peer));
         let back = self.peers.live.iter().filter(|peer| !before.contains(peer));
-        // Without any peer it was this node that was away.
+        // If no peer was alive, this node was the one that was unreachable.
         let here = before.is_empty().then_some(&self.config.node);
         back.chain(here).for_each(|&node| self.peers.keepers.note_return(node));
         self.peers.is_complete = self.ring.members().iter().all(|&member| self.takes_rows(member));
     }
 
-    /// When the links must be looked at next; `None` while nothing is under way and nobody silent.
+    /// When the links must be checked next; `None` while no operation is in flight and no peer is
+    /// unresponsive.
     pub(crate) fn next_look(&self) -> Option<MonoMicros> {
         let again = self.look_after(LATE_AFTER, LINKS_AT_FULL_PACE);
         let late = self.timers.oldest().map(|begun| again.max(begun + LATE_AFTER));
         let alert = self.peers.is_alert.then_some(again);
-        // Whoever is silent is asked again and again.
+        // Unresponsive peers are probed repeatedly.
         let silent = (!self.peers.silent.is_empty()).then(|| self.next_idle_look());
         [late, alert, silent].into_iter().flatten().min()
     }
@@ -125,7 +135,7 @@ impl Environment {
         self.look_after(IDLE_TICK, IDLE_LINKS_AT_FULL_PACE)
     }
 
-    /// `wait` after the last look, or later if there are more than `links` links.
+    /// The time `wait` after the last check, or proportionally later if there are more than `links` links.
     fn look_after(&self, wait: Duration, links: usize) -> MonoMicros {
         let times = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
         self.peers.looked_at + wait.saturating_mul(times.max(1))
@@ -142,8 +152,9 @@ impl Environment {
 
     /// The failure of a read-modify-write or a transaction that would rely on fallbacks too early.
     ///
-    /// Without a majority of real replicas, such operations are not serial. That is the price of sloppy quorums in a partition. It must not
-    /// be paid because this node has just started, or because a second replica is slow for a moment.
+    /// Without a majority of real replicas, such operations are not serializable. That is the price of sloppy
+    /// quorums in a partition. It must not be paid merely because this node has just started, or because a
+    /// second replica is briefly slow.
     pub(crate) fn premature_fallback(
         &self,
         replicas: &Replicas,
@@ -165,7 +176,8 @@ impl Environment {
         (!majority.is_met_with(owners) && majority.is_met_with(hoped_for)).then_some(failure)
     }
 
-    /// Whether this worker has stood still since `then`, when an operation that is still under way had begun.
+    /// Whether this worker was paused after `then`, a time at which an operation that is still in flight had
+    /// already started.
     pub(crate) fn has_paused_since(&self, then: MonoMicros, now: MonoMicros) -> bool {
         let is_pausing = |due| then <= due && now > due + PAUSE_MIN;
         self.peers.resumed_at > then || self.next_look().is_some_and(is_pausing)
@@ -173,15 +185,16 @@ impl Environment {
 }
 
 impl Coordinator {
-    /// This worker has a link to `peer` now.
+    /// Reports that this worker now has a link to `peer`.
     pub fn peer_up(&mut self, shell: &mut dyn Shell, peer: NodeId) {
         set(&mut self.env.peers.linked, peer, true);
         self.env.update_live();
         self.greet(shell, peer);
     }
 
-    /// This worker's link to `peer` is gone, or the one that its answers came by, and with it every answer that was to come.
-    /// Must come before [`peer_up`](Coordinator::peer_up) when a link is replaced.
+    /// Reports the loss of this worker's link to `peer`, or of the link that carried the peer's replies. All
+    /// outstanding replies are lost. When a link is replaced, this call must precede
+    /// [`peer_up`](Coordinator::peer_up).
     pub fn peer_down(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         if set(&mut self.env.peers.linked, peer, false) {
             self.forget_to_tell(peer);
@@ -192,7 +205,8 @@ impl Coordinator {
         }
     }
 
-    /// Something has come from `peer` on this worker's link: if it had fallen silent, it is asked again. Cheap.
+    /// Reports that data has arrived from `peer` on this worker's link. An unresponsive peer is used again.
+    /// Cheap.
     pub fn heard(&mut self, peer: NodeId) {
         if set(&mut self.env.peers.silent, peer, false) {
             set(&mut self.env.peers.given_up, peer, false);
@@ -200,48 +214,50 @@ impl Coordinator {
         }
     }
 
-    /// The failure detector takes `peer` for dead: from now on it counts as down, link or no link. What is under way
-    /// goes on, and answers of it that still come count.
+    /// Reports that the failure detector suspects `peer`, which now counts as down even if it has a link.
+    /// Operations in flight continue, and still count its replies.
     pub fn suspect(&mut self, peer: NodeId) {
         set(&mut self.env.peers.suspected, peer, true);
         self.env.update_live();
     }
 
-    /// The failure detector takes `peer` for alive again. That is how all peers begin.
+    /// Reports that the failure detector considers `peer` alive again. This is the initial state of every
+    /// peer.
     pub fn trust(&mut self, peer: NodeId) {
         if set(&mut self.env.peers.suspected, peer, false) {
             self.env.update_live();
         }
     }
 
-    /// The disk of `peer` is full, or no longer: it takes no values, and its part of reads and deletions only where these
-    /// need it.
+    /// Sets whether the disk of `peer` is full. A full peer receives no values, and takes part in reads and
+    /// deletions only if the quorum needs it.
     pub fn set_full(&mut self, peer: NodeId, is_full: bool) {
         set(&mut self.env.peers.full, peer, is_full);
         self.env.update_live();
     }
 
-    /// This node's store has failed, or is full, or no longer. It goes on to coordinate, and counts as down among the
-    /// replicas: stand-ins take its place, hints are kept for it, and the next replica leads read-modify-writes. If it is
-    /// full it still has a part in what takes no room where that needs it.
+    /// Sets the state of the local store. With a failed or full store, this node still coordinates but counts
+    /// as a replica that is down: fallbacks replace it, hints are stored for it, and the next replica is the
+    /// primary for read-modify-writes. A full store still takes part in operations that need no space, if the
+    /// quorum needs it.
     pub fn set_store(&mut self, store: StoreState) {
         self.env.store = store;
         self.env.update_live();
     }
 
-    /// The peers that count as alive, ascending.
+    /// The peers that count as alive, in ascending order.
     #[must_use]
     pub fn live_peers(&self) -> &[NodeId] {
         &self.env.peers.live
     }
 
-    /// Whether `peer` is alive and its disk has room.
+    /// Whether `peer` is alive and has free disk space.
     #[must_use]
     pub fn takes_rows(&self, peer: NodeId) -> bool {
         self.env.takes_rows(peer)
     }
 
-    /// Looks who has fallen silent, if it is time.
+    /// Checks the links for unresponsive peers, if a check is due.
     pub(super) fn look(&mut self, shell: &mut dyn Shell, now: Now) {
         let env = &mut self.env;
         let regular = env.next_idle_look();
@@ -265,7 +281,7 @@ impl Coordinator {
         let (given_up_after, silent_after) = (env.config.stall_timeout, env.config.stall_timeout * 3 / 8);
         let still = stalls.iter().filter(|(_, stall)| *stall >= silent_after / 2).count();
         let others_answer = still < env.peers.linked.len();
-        // Who was given up before stays so until it is heard.
+        // A peer keeps its unresponsive or timed-out state until data arrives from it.
         let after = |patience, known: &[NodeId]| -> Vec<NodeId> {
             let is_over = |&&(peer, stall): &&(NodeId, Duration)| stall >= patience || known.contains(&peer);
             stalls.iter().filter(is_over).map(|&(peer, _)| peer).collect()
@@ -285,7 +301,7 @@ impl Coordinator {
         }
     }
 
-    /// No operation under way waits for `peer` any longer.
+    /// Stops all operations in flight from waiting for `peer`.
     fn lose(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         self.env.housekeeping.check_soon(now.mono);
         for op in self.operations.ids() {
@@ -295,7 +311,7 @@ impl Coordinator {
     }
 }
 
-/// Puts `node` into an ascending list, or takes it out. Whether that has changed the list.
+/// Inserts `node` into a sorted list, or removes it. Returns whether the list changed.
 fn set(ascending: &mut Vec<NodeId>, node: NodeId, is_in: bool) -> bool {
     match ascending.binary_search(&node) {
         Ok(at) if !is_in => {

@@ -1,17 +1,18 @@
-//! The life of a read.
+//! Quorum reads with digest requests and blocking read repair, as in Cassandra.
 //!
-//! 1. One replica is asked for its whole record: this node if it is one, else the first that is alive. As many others as the
-//!    level needs are asked for digests.
-//! 2. If enough of them hold the same, that is the answer.
-//! 3. If not, the records of those that differ are fetched and merged. Large ones that are being changed nearly always differ for a
-//!    moment. So they are compared a few times more before.
-//! 4. Each replica is sent what it lacks, and the answer waits until enough have it.
+//! 1. The coordinator requests the full record from one replica: this node if it is a replica, otherwise a
+//!    live one. It requests digests from as many others as the level needs.
+//! 2. If a quorum agrees, that record is the result.
+//! 3. Otherwise the coordinator fetches and merges the differing records. Large records under frequent writes
+//!    almost always differ briefly, so their digests are first compared a few more times.
+//! 4. It sends each replica the rows that it lacks, and replies once a quorum has them.
 //!
-//! So a read ends with a record that enough replicas are known to hold, or something newer. Any later read at a level that
-//! overlaps with them sees it, too: what such reads see never goes back. A replica that fails or is slow is replaced by one
-//! that was not asked, and by a stand-in, who may know nothing of the key, only if there are too few replicas.
+//! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
+//! Any later read whose quorum overlaps sees it too, so such reads are monotonic. If a replica fails or is
+//! slow, the coordinator contacts another. It uses a fallback, which may not have the key, only if too few
+//! replicas remain.
 //!
-//! Read-modify-writes begin with the same round.
+//! Read-modify-writes use the same read round.
 
 mod compare;
 
@@ -32,7 +33,7 @@ use crate::ring::{PLACES_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Reads what is `wanted` of the newest record of `key`. Ends in [`Outcome::Record`].
+    /// Reads the `wanted` part of the newest record of `key`. Ends in [`Outcome::Record`].
     pub fn read(
         &mut self,
         shell: &mut dyn Shell,
@@ -54,7 +55,7 @@ impl Coordinator {
         self.env.add_keepers(&mut replicas, key, quorums);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
-        // What one replica holds decides, and this is one.
+        // Fast path: one replica meets the level, and this node is a replica.
         let here = replicas.own_place_of(cx.env.config.node);
         let is_decided_here = here.is_some_and(|index| quorum.is_met_with(replicas.counting(bit(index), 0)));
         if is_decided_here && let Some(record) = cx.read_here(0, wanted, level) {
@@ -95,19 +96,19 @@ fn outcome(result: Result<Record, Failure>) -> Outcome {
     result.map_or_else(Outcome::Failed, Outcome::Record)
 }
 
-/// What is known of one replica.
+/// The state of one replica in a read.
 #[derive(Debug, Default)]
 enum ReplicaAnswer {
-    /// Not asked.
+    /// Not contacted.
     #[default]
     Idle,
     DigestAsked,
     RecordAsked,
-    /// Holds a record of this digest.
+    /// The replica returned this digest.
     Digest(u64),
-    /// Holds this record.
+    /// The replica returned this record.
     Record(Record),
-    /// Down, or refused.
+    /// The replica is down or rejected the request.
     Failed,
 }
 
@@ -120,7 +121,7 @@ impl ReplicaAnswer {
         matches!(self, ReplicaAnswer::Digest(_) | ReplicaAnswer::Record(_))
     }
 
-    /// Whether it has nothing to tell that others do not know.
+    /// Whether the replica can contribute no rows: it has failed or does not have the key.
     fn is_void(&self) -> bool {
         match self {
             ReplicaAnswer::Failed => true,
@@ -135,12 +136,12 @@ impl ReplicaAnswer {
     }
 }
 
-/// How far a read has come.
+/// The phase of a read.
 #[derive(Debug)]
 enum ReadPhase {
-    /// Waiting until enough replicas have answered with anything.
+    /// Waiting for a quorum of replies, either digests or records.
     Gather,
-    /// They disagree: waiting for the records of enough of them.
+    /// The replicas disagree: waiting for a quorum of full records.
     Resolve,
     /// Waiting until a quorum holds the merged record.
     Repair { merged: Record },
@@ -153,23 +154,23 @@ pub(crate) struct ReadRound {
     answers: [ReplicaAnswer; PLACES_MAX],
     phase: ReadPhase,
     level: Level,
-    /// What must answer. While repairs are awaited: who holds the merged record.
+    /// The quorum that must reply. During read repair, tracks the replicas that hold the merged record.
     quorum: Quorum,
     pub(crate) round: u8,
-    /// What this node reads for it. Peers that are asked for a record send all of it.
+    /// The part of the local record to read. Peers always send the full record.
     wanted: Wanted,
     pub(crate) started: MonoMicros,
-    /// The places that were asked after the start, because others were slow or failed.
+    /// The mask of the replicas contacted after the start, because others were slow or failed.
     asked_late: u8,
     comparing: Comparing,
-    /// Somebody has it in a [large](Reason::Large) collection.
+    /// Whether a replica reported that the key is a [large](Reason::Large) collection.
     is_too_large: bool,
     /// A replica could not answer, because a transaction on the key is in doubt.
     is_in_doubt: bool,
 }
 
 impl ReadRound {
-    /// A round at `level`, which a `quorum` of `replicas` must answer.
+    /// Creates a round at `level` that needs replies from a `quorum` of `replicas`.
     pub(crate) fn new(
         cx: &Context<'_>,
         replicas: Replicas,
@@ -198,17 +199,18 @@ impl ReadRound {
         }
     }
 
-    /// If a slow replica could be helped out by one that was not asked, sees to it that time is taken.
+    /// Schedules a hedged read if a spare replica could replace a slow one.
     fn watch_for_slowness(&self, cx: &mut Context<'_>) {
         if self.places(ReplicaAnswer::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
             cx.watch_for_slowness();
         }
     }
 
-    /// Asks as many replicas as are needed: peers first, whose answers take longest.
+    /// Sends the initial requests, to peers before the local read because their replies take longest.
     pub(crate) fn ask_first(&mut self, cx: &mut Context<'_>) {
         let (replicas, here) = (self.replicas, self.replicas.own_place_of(cx.env.config.node));
-        // Nodes that are no replicas begin anywhere, each at its own place: so all replicas have their part in the reads of a hot key.
+        // Each non-replica coordinator starts at its own index, which spreads the reads of a hot key over all
+        // replicas.
         let anywhere = usize::try_from(cx.env.config.actor % PLACES_MAX as u64).unwrap_or_default();
         let after_here = here.map_or(anywhere, |index| index + 1);
         let order = (0..replicas.len()).map(|step| (after_here + step) % replicas.len());
@@ -224,21 +226,22 @@ impl ReadRound {
         self.watch_for_slowness(cx);
     }
 
-    /// Asks the first live replica that was not asked. `false` if there is none.
+    /// Contacts the first live replica that has not been contacted yet. Returns `false` if there is none.
     fn ask_another(&mut self, cx: &mut Context<'_>, may_stand_in: bool) -> bool {
         let replicas = self.replicas;
         let mut places = replicas.by_use(0..replicas.len());
         places.any(|index| (may_stand_in || !replicas.is_stand_in(index)) && self.ask(cx, index))
     }
 
-    /// Asks replica `index`, if it was not asked before. `false` if it cannot be.
+    /// Sends a request to replica `index`. Returns `false` if it was already contacted or the request cannot
+    /// be sent.
     fn ask(&mut self, cx: &mut Context<'_>, index: usize) -> bool {
         if !matches!(self.answers.get(index), Some(ReplicaAnswer::Idle)) {
             return false;
         }
         let (node, is_first) = (self.replicas.contact(index), cx.now.mono == self.started);
         self.asked_late |= if is_first { 0 } else { bit(index) };
-        // A second full record is asked for when the first is late, or when records must be merged anyway.
+        // Request a second full record if the first is late, or if records must be merged anyway.
         let has_source = self.answers.iter().enumerate().any(|(at, answer)| match answer {
             ReplicaAnswer::Record(_) => true,
             ReplicaAnswer::RecordAsked => is_first || cx.is_self(self.replicas.contact(at)),
@@ -281,11 +284,11 @@ impl ReadRound {
             (_, Content::Found(record)) if known.is_pending() => {
                 self.take_in(cx, index, ReplicaAnswer::Record(record));
             }
-            // Unless it is wanted whole by now.
+            // Ignored if the read has since switched to full records.
             (_, Content::Versions(record)) if known.is_pending() && self.wanted == Wanted::Versions => {
                 self.take_in(cx, index, ReplicaAnswer::Record(record));
             }
-            // A digest that comes twice must not take the place of the record that was asked for since.
+            // A duplicate digest must not replace the record that has since been requested.
             (_, Content::Digested(digest)) if matches!(known, ReplicaAnswer::DigestAsked) => {
                 self.take_in(cx, index, ReplicaAnswer::Digest(digest));
             }
@@ -293,7 +296,7 @@ impl ReadRound {
                 self.is_too_large = true;
                 self.set(index, ReplicaAnswer::Failed);
             }
-            // Who has answered counts: what it held it holds, alive or not.
+            // A reply remains valid even if its replica fails afterwards.
             (_, content @ (Content::Refused(_) | Content::Lost)) if !known.is_there() => {
                 self.is_in_doubt |= matches!(content, Content::Refused(Reason::InDoubt));
                 self.set(index, ReplicaAnswer::Failed);
@@ -302,9 +305,9 @@ impl ReadRound {
         }
     }
 
-    /// Takes an answer in, and how long it took: unless the replica was asked late. Its answer then took less than the round
-    /// has lasted, by the very delay that is made of the estimate. Counted in, that delay would feed on itself for as long
-    /// as a replica is silent.
+    /// Records a reply and its latency. The latency of a late request is skipped, because the time since the
+    /// start of the round includes the hedge delay, which is itself derived from these samples. Including it
+    /// would keep increasing the delay for as long as a replica is unresponsive.
     fn take_in(&mut self, cx: &mut Context<'_>, index: usize, answer: ReplicaAnswer) {
         let is_first = self.asked_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
         if is_first && !cx.is_self(self.replicas.contact(index)) {
@@ -313,10 +316,10 @@ impl ReadRound {
         self.set(index, answer);
     }
 
-    /// Goes on as far as the answers allow. `Some`: the read has ended.
+    /// Advances as far as the replies allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         if self.is_too_large && self.replicas.own_place_of(cx.env.config.node).is_none() {
-            // The others would say the same.
+            // The other replicas would report the same.
             return Some(Err(Failure::Large));
         }
         if matches!(self.phase, ReadPhase::Gather) {
@@ -327,7 +330,8 @@ impl ReadRound {
                 return Some(Err(self.timeout()));
             }
             if let Some(index) = self.agreed_digest() {
-                // This node's own record is still on the disk, and no other was asked for: one of them sends it, not each.
+                // The local record is still being read from disk and no other was requested. Fetch it from
+                // just one of the agreeing replicas.
                 self.ask_record(cx, index);
                 return self.advance(cx);
             }
@@ -350,8 +354,9 @@ impl ReadRound {
         self.advance_repair(cx)
     }
 
-    /// Whether enough answers satisfy `there`. `None`: not yet, but they are on their way, those of replicas asked just
-    /// now instead of failed ones included. `Some(false)`: they can no longer come.
+    /// Whether a quorum of replies satisfies `there`, contacting further replicas to replace failed ones.
+    /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
+    /// cannot.
     fn has_enough(&mut self, cx: &mut Context<'_>, there: impl Fn(&ReplicaAnswer) -> bool) -> Option<bool> {
         if self.is_met(&there) {
             return Some(true);
@@ -377,7 +382,7 @@ impl ReadRound {
         })
     }
 
-    /// A replica whose digest enough others have sent, too, while none has sent a record.
+    /// A replica whose digest a quorum has returned, provided that no replica has returned a record.
     fn agreed_digest(&self) -> Option<usize> {
         let digest = |answer: &ReplicaAnswer| {
             if let ReplicaAnswer::Digest(digest) = answer { Some(*digest) } else { None }
@@ -388,13 +393,13 @@ impl ReadRound {
         if has_record { None } else { self.answers.iter().position(is_agreed) }
     }
 
-    /// Fetches the records of the replicas whose digests differ. `false` if there is none to be had.
+    /// Fetches the records of the replicas whose digests differ. Returns `false` if no record is available.
     fn begin_resolve(&mut self, cx: &mut Context<'_>) -> bool {
         if std::mem::replace(&mut self.wanted, Wanted::Record) == Wanted::Versions
             && let Some(here) = self.replicas.index_of(cx.env.config.node)
             && self.answers.get(here).is_some_and(|answer| answer.is_there() || answer.is_pending())
         {
-            // What is merged, and sent to those who lack it, must be whole.
+            // Merging and read repair need the full record.
             self.ask_record(cx, here);
         }
         let first = self.answers.iter().find_map(ReplicaAnswer::record).cloned();
@@ -405,7 +410,7 @@ impl ReadRound {
             // The digest of a collection omits element tombstones, which the merge needs.
             match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
                 Some(first) => self.set(index, ReplicaAnswer::Record(first.clone())),
-                // It is not repaired, and need not say twice that it has nothing.
+                // This hint holder has already reported that it lacks the key, and it receives no repair.
                 None if self.replicas.is_beyond(index) && digest == Record::ABSENT.digest() => {
                     self.set(index, ReplicaAnswer::Record(Record::ABSENT));
                 }
@@ -415,7 +420,7 @@ impl ReadRound {
         self.places(|answer| answer.record().is_some() || answer.is_pending()) != 0
     }
 
-    /// Merges what was fetched and sends each replica the rows it lacks.
+    /// Merges the fetched records and sends each replica the rows that it lacks.
     fn begin_repair(&mut self, cx: &mut Context<'_>) {
         let replicas = self.replicas;
         let merged = self.answers.iter().filter_map(ReplicaAnswer::record);
@@ -431,8 +436,8 @@ impl ReadRound {
         {
             self.repair(cx, index);
         }
-        // Replicas that were not heard of probably lack the same. Nobody waits for them. (Stand-ins probably lack
-        // everything, and need not have it.)
+        // Replicas that have not replied probably lack the same rows, so repair them in the background. Skip
+        // fallbacks, which probably lack everything and do not need it.
         for (index, node) in self.replicas.iter().filter(|&(index, _)| heard & bit(index) == 0) {
             let is_told = !self.replicas.is_stand_in(index)
                 && !lacking.is_absent()
@@ -441,7 +446,7 @@ impl ReadRound {
         }
     }
 
-    /// Sends replica `index` what it lacks of the merged record; all of it, if it was not heard.
+    /// Sends replica `index` the rows of the merged record that it lacks, or all rows if it has not replied.
     fn repair(&mut self, cx: &mut Context<'_>, index: usize) {
         let ReadPhase::Repair { merged } = &self.phase else { return };
         let Some(answer) = self.answers.get_mut(index) else { return };
@@ -457,21 +462,21 @@ impl ReadRound {
         if answer.record().is_none() {
             *answer = ReplicaAnswer::Record(Record::ABSENT);
         }
-        // If it only stands in, the owner shall get the rows, too.
+        // If the contact is a fallback, store a hint so that the owner also receives the rows.
         let newest = merged.newest_version();
         if self.replicas.is_stand_in(index) && !cx.keep_hint(node, self.replicas.owner(index), newest) {
             cx.shell.drop_hint(cx.key, newest);
         }
     }
 
-    /// Waits for the repairs; a replica that fails meanwhile is replaced by one that was not asked.
+    /// Waits for the repairs. A replica that fails meanwhile is replaced by one that has not been contacted.
     fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
         loop {
             let ReadPhase::Repair { merged } = &self.phase else { return None };
             if self.quorum.verdict() == Verdict::Met {
                 return Some(Ok(merged.clone()));
             }
-            // Who was not heard of has no repair on its way.
+            // No repair is outstanding for a replica that has not replied.
             let (heard, pending) = (self.places(|answer| answer.record().is_some()), self.quorum.pending());
             if self.quorum.is_met_with(heard & pending) {
                 return None;
@@ -486,7 +491,8 @@ impl ReadRound {
         }
     }
 
-    /// The replicas are slow: asks one more. What a stand-in alone holds must not decide while a replica is only slow.
+    /// Hedges a slow read by contacting one more replica. A fallback alone must not decide the result while a
+    /// replica is merely slow.
     pub(crate) fn ask_more(&mut self, cx: &mut Context<'_>) {
         self.comparing.is_due = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
@@ -495,7 +501,7 @@ impl ReadRound {
         }
     }
 
-    /// The failure of a read whose level cannot be met any more, or not in time.
+    /// The failure of a read that can no longer meet its level, or has timed out.
     pub(crate) fn timeout(&self) -> Failure {
         if self.is_too_large {
             return Failure::Large;
@@ -521,7 +527,7 @@ impl ReadRound {
         }
     }
 
-    /// Whether the places whose answers match are enough.
+    /// Whether the replicas whose replies match form a quorum.
     fn is_met(&self, matching: impl Fn(&ReplicaAnswer) -> bool) -> bool {
         let mut places = self.places(matching);
         if self.replicas.has_doubtful() {
@@ -530,7 +536,7 @@ impl ReadRound {
         self.quorum.is_met_with(places)
     }
 
-    /// The places whose answers match, as a mask.
+    /// The mask of the replicas whose replies match.
     fn places(&self, matching: impl Fn(&ReplicaAnswer) -> bool) -> u8 {
         let answers = self.answers.iter().take(self.replicas.len()).enumerate();
         answers.filter(|(_, answer)| matching(answer)).fold(0, |places, (index, _)| places | bit(index))
@@ -547,7 +553,7 @@ fn missing_in(held: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     missing.build()
 }
 
-/// Sends `rows` to `node`, be it this one. `false` if that cannot be.
+/// Sends `rows` to `node`, which may be this node. Returns `false` if they cannot be sent.
 pub(super) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
     if cx.is_self(node) {
         let ticket = if request == RequestId::NONE { Ticket::Nobody } else { Ticket::Op(request) };
@@ -557,11 +563,12 @@ pub(super) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
     cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
 }
 
-/// Elements whose rows would repeat more bytes of their key's name go to the shell as one patch, which holds it once.
+/// If separate element rows would repeat more bytes of the key name than this, the shell receives one element
+/// patch, which contains the name once.
 const PATCHED_FROM_BYTES: usize = 1 << 20;
 
-/// Stores every row of `rows` here. The rows of one turn are committed together or in order, so the last one's result
-/// is the result of all.
+/// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
+/// the result of the last row applies to all.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
     if repeated_name_bytes(key.key, 1) > 0
         && rows

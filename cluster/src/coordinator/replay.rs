@@ -1,4 +1,4 @@
-//! Handing a record over to the node that misses it: what replays one hint.
+//! Hinted handoff of one key: sends the local record to the node that missed a write.
 
 use gyre_storage::{Hlc, KeyRef, Record};
 
@@ -12,14 +12,15 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
-/// This node's record is being read.
+/// The round that reads the local record.
 const READING: u8 = 1;
-/// It is on its way to the target.
+/// The round that sends it to the target.
 const SENDING: u8 = 2;
 
 impl Coordinator {
-    /// Hands this node's newest record of `key` over to `target`, which misses some of it: done when `target` holds it
-    /// as durably as its store makes it. Ends in [`Outcome::Replayed`]. It misses nothing that is older than `since`, as far as this node knows.
+    /// Sends the newest local record of `key` to `target`, which has missed some of its rows, but none known
+    /// to be older than `since`. Ends in [`Outcome::Replayed`] once `target` has stored the record, as
+    /// durably as its store stores any row.
     pub fn replay(
         &mut self,
         shell: &mut dyn Shell,
@@ -37,21 +38,21 @@ impl Coordinator {
 pub(crate) struct ReplayOp {
     target: NodeId,
     since: Hlc,
-    /// What this node holds.
+    /// The local record.
     record: Record,
 }
 
 impl ReplayOp {
     fn send(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
         if record.is_absent() {
-            // Nothing is left that the target could miss.
+            // No rows remain to be handed off.
             return Action::Finish(Outcome::Replayed(record));
         }
         self.record = record.clone();
-        // To read a long string has taken its time.
+        // Restart the timeout, because reading a large string takes time.
         cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SENDING));
-        // Who only stands in forgets all that it has, so all of that is sent.
+        // A fallback deletes its rows after the handoff, so it must send all of them.
         let is_replica = cx.env.replicas(key, Quorums::Strict).own_place_of(cx.env.config.node).is_some();
         let is_large = record.bytes() > cx.env.config.large_bytes;
         let record = if is_replica && is_large { record.elements_since(self.since) } else { record };
@@ -81,7 +82,7 @@ impl Operation for ReplayOp {
                 cx.env.statistics.replayed += 1;
                 Action::Finish(Outcome::Replayed(std::mem::take(&mut self.record)))
             }
-            // The target may have it.
+            // The outcome is unknown: the target may have stored the record.
             _ => self.on_deadline(cx),
         }
     }

@@ -1,4 +1,4 @@
-//! Whom an operation works with: whose place each is, and who is contacted there.
+//! Replica selection: the preference list of an operation, with fallbacks for sloppy quorums.
 
 use gyre_storage::{KeyRef, Slot};
 
@@ -10,39 +10,40 @@ use crate::node::NodeId;
 use crate::outcome::Failure;
 use crate::ring::{PLACES_MAX, Places, bit};
 
-/// The places of one key's preference list, as they were when the operation began; a later change of the ring, or of
-/// who is alive, does not touch operations in flight.
+/// A snapshot of one key's preference list, taken when the operation starts. Later changes of the ring or of
+/// liveness do not affect operations in flight.
 ///
-/// A place belongs to its *owner*, a replica. Who is asked there is its *contact*: the owner, or a stand-in while the
-/// owner is down, or nobody. Everything that counts answers knows places by their index and nodes as contacts. While all
-/// are alive, owners and contacts are the same and the masks are zero. While the ring changes into another, its new owners
-/// have places behind those of the old ones.
+/// Each position belongs to a replica, its *owner*. Requests go to the position's *contact*: the owner, a
+/// fallback while the owner is down, or no node. Quorum tracking identifies positions by index and nodes as
+/// contacts. While all replicas are alive, owners and contacts are the same and the masks are zero. During a
+/// ring transition, the new owners follow the old ones.
 ///
-/// An owner whose disk is full takes no values: for these it is absent like one that is down. It has a part in reads and
-/// deletions if there are too few others ([`Replicas::without_room`]).
+/// An owner with a full disk accepts no values, so for such writes it is absent, as if it were down. It takes
+/// part in reads and deletions if too few other replicas remain ([`Replicas::without_room`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Replicas {
     contacts: [NodeId; PLACES_MAX],
     owners: [NodeId; PLACES_MAX],
     len: u8,
-    /// Places whose owner gets no row from this operation.
+    /// Positions whose owner receives no row from this operation.
     absent: u8,
-    /// Places whose contact stands in for the owner.
+    /// Positions whose contact is a fallback.
     stand_ins: u8,
-    /// Places whose owner is absent for want of room alone.
+    /// Positions whose owner is absent only because its disk is full.
     full: u8,
-    /// For a read: places whose owner is back and may lack rows, and those of who keeps some ([`super::keepers`]).
+    /// For a read: the positions of returned owners that may lack rows, and of their hint holders
+    /// ([`super::keepers`]).
     stale: u8,
     keepers: u8,
-    /// Which of them must agree.
+    /// The sets of positions in which a quorum is required.
     places: Places,
 }
 
-/// No node has this id.
+/// A placeholder that is not the ID of any node.
 const NOBODY: NodeId = NodeId(0);
 
 impl Replicas {
-    /// A copy of a preference list, every owner its own contact; what exceeds [`PLACES_MAX`] is left out.
+    /// Copies a preference list, truncated to [`PLACES_MAX`] entries. Every owner is its own contact.
     pub(crate) fn of(list: &[NodeId], places: Places) -> Replicas {
         let mut contacts = [NOBODY; PLACES_MAX];
         let mut len = 0;
@@ -64,28 +65,28 @@ impl Replicas {
         nodes.into_iter().take(len).enumerate()
     }
 
-    /// Who is asked at place `index`.
+    /// The contact at position `index`.
     pub(crate) fn contact(&self, index: usize) -> NodeId {
         self.contacts.get(index).copied().unwrap_or(NOBODY)
     }
 
-    /// Whose place `index` is.
+    /// The owner of position `index`.
     pub(crate) fn owner(&self, index: usize) -> NodeId {
         self.owners.get(index).copied().unwrap_or(NOBODY)
     }
 
-    /// At which place `node` is the contact.
+    /// The position at which `node` is the contact.
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
         self.iter().find(|&(_, replica)| replica == node).map(|(index, _)| index)
     }
 
-    /// At which place `node` is the contact and no stand-in.
+    /// The position at which `node` is the contact, unless it is a fallback there.
     pub(crate) fn own_place_of(&self, node: NodeId) -> Option<usize> {
         self.index_of(node).filter(|&index| !self.is_stand_in(index))
     }
 
-    /// `places` in their order, but those of stand-ins last: they may know nothing of the key. Before them come stale owners,
-    /// behind their keepers.
+    /// Orders `places` stably: up-to-date owners, hint holders, stale owners, and finally fallbacks, which
+    /// may not have the key.
     pub(crate) fn stand_ins_last(
         self,
         places: impl Iterator<Item = usize> + Clone,
@@ -95,7 +96,8 @@ impl Replicas {
         of(!(stand_ins | stale)).chain(of(beyond)).chain(of(stale)).chain(of(stand_ins & !beyond))
     }
 
-    /// Marks the owners that are back and for whom somebody `may_keep` rows. Answers whether there are any.
+    /// Marks as stale the returned owners for which `may_keep` reports possible hints. Returns whether there
+    /// are any.
     pub(crate) fn mark_stale(&mut self, may_keep: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
             let owner = self.owner(index);
@@ -106,8 +108,8 @@ impl Replicas {
         stale != 0
     }
 
-    /// `node` keeps rows that a stale owner may lack. If it has no place yet it gets one beyond the preference list, as far as
-    /// there is room: next to seven replicas there is none.
+    /// Adds `node` as the holder of rows that a stale owner may lack. If it is not a contact yet, it is
+    /// appended after the preference list, unless all [`PLACES_MAX`] positions are in use.
     pub(crate) fn add_keeper(&mut self, node: NodeId) {
         let index = self.index_of(node).unwrap_or(self.len());
         if index == self.len() {
@@ -123,7 +125,7 @@ impl Replicas {
         self.stale != 0
     }
 
-    /// Whether some places do not count by themselves in a read: those of stale owners and of stand-ins.
+    /// Whether some replies do not count on their own in a read: those of stale owners and fallbacks.
     pub(crate) fn has_doubtful(&self) -> bool {
         self.doubtful() != 0
     }
@@ -132,25 +134,26 @@ impl Replicas {
         self.stale | self.stand_ins
     }
 
-    /// Whether place `index` is beyond the preference list.
+    /// Whether position `index` is beyond the preference list.
     pub(crate) fn is_beyond(&self, index: usize) -> bool {
         self.beyond() & bit(index) != 0
     }
 
-    /// The places of keepers that stand in for nobody.
+    /// The positions of hint holders that are not fallbacks for any owner.
     fn beyond(&self) -> u8 {
         self.stand_ins & !self.absent
     }
 
-    /// Which of the places that have `answered` a read count. What was acknowledged by others may be unknown to a stale owner, and
-    /// to a stand-in. So these count only once every owner that is alive and every keeper has answered, too, or is `excused`.
+    /// The subset of the `answered` positions that counts toward a read quorum. A stale owner or a fallback
+    /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
+    /// hint holder has replied or is `excused`.
     pub(crate) fn counting(&self, answered: u8, excused: u8) -> u8 {
         let witnesses = self.live_owners() | self.keepers;
         if witnesses & !(answered | excused) == 0 { answered } else { answered & !self.doubtful() }
     }
 
-    /// `places` in the order in which they should be asked: as [`stand_ins_last`](Replicas::stand_ins_last), but while the ring
-    /// changes first those that count before and after.
+    /// `places` in the order in which to contact them. Like [`stand_ins_last`](Replicas::stand_ins_last),
+    /// except that during a ring transition the positions that count in both rings come first.
     pub(crate) fn by_use(self, places: impl Iterator<Item = usize> + Clone) -> impl Iterator<Item = usize> {
         let Places { old, new } = self.places;
         let late = if new == 0 { 0 } else { old ^ new };
@@ -159,26 +162,26 @@ impl Replicas {
         first.chain(order.filter(move |&index| late & bit(index) != 0))
     }
 
-    /// The replicas by the ring in force alone.
+    /// The replicas of the current ring only, without the new owners of a transition.
     pub(crate) fn owners_only(self) -> Replicas {
         let Places { old, .. } = self.places;
-        // They come first.
+        // The current owners come first in the list.
         let len = old.trailing_ones().try_into().unwrap_or(self.len);
         Replicas { len, places: Places { old, new: 0 }, ..self }
     }
 
-    /// The contacts that are alive as far as known, in the order in which they should lead.
+    /// The contacts believed to be alive, in order of primary rank.
     pub(crate) fn leaders(self) -> impl Iterator<Item = NodeId> {
         let alive = self.stand_ins_last(0..self.len()).filter(move |&index| self.is_reachable(index));
         alive.map(move |index| self.contact(index))
     }
 
-    /// Whether some owner gets no row from this operation.
+    /// Whether some owner receives no row from this operation.
     pub(crate) fn has_absent(&self) -> bool {
         self.absent != 0
     }
 
-    /// Whether the owner of place `index` gets no row from this operation.
+    /// Whether the owner of position `index` receives no row from this operation.
     pub(crate) fn is_absent(&self, index: usize) -> bool {
         self.absent & bit(index) != 0
     }
@@ -187,28 +190,29 @@ impl Replicas {
         self.stand_ins != 0
     }
 
-    /// Whether the contact at place `index` stands in for its owner.
+    /// Whether the contact at position `index` is a fallback.
     pub(crate) fn is_stand_in(&self, index: usize) -> bool {
         self.stand_ins & bit(index) != 0
     }
 
-    /// Whether place `index` has a contact that is alive.
+    /// Whether position `index` has a live contact.
     pub(crate) fn is_reachable(&self, index: usize) -> bool {
         index < self.len() && (!self.is_absent(index) || self.is_stand_in(index))
     }
 
-    /// The places whose contact is alive, as a mask. Stand-ins for full owners do not count: who reads could not know whether
-    /// to ask them, who have what is new, or the owners, who have the rest.
+    /// The mask of the positions with a live contact. Fallbacks for full owners do not count: a reader could
+    /// not know whether to contact the fallbacks, which have the new rows, or the owners, which have the
+    /// rest.
     fn reachable(&self) -> u8 {
         self.all() & !(self.absent & !(self.stand_ins & !self.full))
     }
 
-    /// The places whose owner is alive and takes part itself, as a mask.
+    /// The mask of the positions whose owner is alive and is its own contact.
     pub(crate) fn live_owners(&self) -> u8 {
         self.all() & !(self.absent | self.stand_ins)
     }
 
-    /// The places whose contact is alive, be it the owner or a fallback, as a mask.
+    /// The mask of the positions with a live contact, either the owner or a fallback.
     pub(crate) fn live_contacts(&self) -> u8 {
         self.all() & (!self.absent | self.stand_ins)
     }
@@ -217,19 +221,19 @@ impl Replicas {
         bit(self.len()).wrapping_sub(1)
     }
 
-    /// The owners that are absent for want of room alone.
+    /// The owners that are absent only because their disks are full.
     pub(crate) fn full(self) -> impl Iterator<Item = NodeId> {
         (0..self.len()).filter(move |&index| self.full & bit(index) != 0).map(move |index| self.owner(index))
     }
 
-    /// What must agree at `level`.
+    /// The quorum that `level` requires.
     pub(crate) fn quorum(&self, level: Consistency) -> Quorum {
         let among = |places: u8| Quorum::of(places, level.needed(places.count_ones() as usize));
         let Places { old, new } = self.places;
         if new == 0 { among(old) } else { among(old).and(among(new)) }
     }
 
-    /// Why a `quorum` of the places cannot have a part in an operation now, if so.
+    /// The reason, if any, why a `quorum` of these replicas is unavailable.
     pub(crate) fn unavailable(&self, quorum: Quorum) -> Option<Failure> {
         let (needed, alive) = (quorum.needed(), self.reachable().count_ones() as usize);
         if quorum.is_met_with(self.reachable()) {
@@ -241,12 +245,13 @@ impl Replicas {
         }
     }
 
-    /// The places for an operation that takes no room, of which a `quorum` must have a part in it.
+    /// The replica set for an operation that needs no disk space. Includes the full owners if `quorum` cannot
+    /// be met without them.
     pub(crate) fn without_room(self, quorum: Quorum) -> Replicas {
         if quorum.is_met_with(self.reachable()) { self } else { self.with_full() }
     }
 
-    /// The places, with the full owners as their own contacts.
+    /// This replica set with the full owners restored as their own contacts.
     pub(crate) fn with_full(mut self) -> Replicas {
         for (index, (contact, owner)) in self.contacts.iter_mut().zip(self.owners).enumerate() {
             if self.full & bit(index) != 0 {
@@ -259,7 +264,7 @@ impl Replicas {
         self
     }
 
-    /// The owner of place `index` is down, or its disk is full.
+    /// Records that the owner of position `index` is down or has a full disk.
     pub(crate) fn mark_absent(&mut self, index: usize, is_full: bool) {
         self.absent |= bit(index);
         self.full |= if is_full { bit(index) } else { 0 };
@@ -268,7 +273,8 @@ impl Replicas {
         }
     }
 
-    /// `node`, which is no contact yet, stands in at place `index`, whose owner gets no row any more.
+    /// Makes `node`, which is not a contact yet, the fallback at position `index`. The owner then receives no
+    /// row.
     pub(crate) fn stand_in(&mut self, index: usize, node: NodeId) {
         if let Some(contact) = self.contacts.get_mut(index) {
             *contact = node;
@@ -277,9 +283,9 @@ impl Replicas {
         }
     }
 
-    /// The place whose contact keeps the hint for the absent owner of place `index`: its stand-in, else this node if
-    /// it is `here`, else the first replica that is alive. So each absent owner has exactly one holder, and the
-    /// holder gets the row anyway.
+    /// The position whose contact stores the hint for the absent owner of position `index`: its fallback,
+    /// otherwise this node if it has the position `here`, otherwise the first live replica. Each absent owner
+    /// thus has exactly one hint holder, which receives the row anyway.
     pub(crate) fn holder(&self, index: usize, here: Option<usize>) -> Option<usize> {
         if self.is_stand_in(index) {
             return Some(index);
@@ -287,7 +293,7 @@ impl Replicas {
         here.or_else(|| (0..self.len()).find(|&other| self.is_reachable(other)))
     }
 
-    /// The owners for which the contact at place `index` keeps hints, written into `ids`.
+    /// The owners for which the contact at position `index` stores hints, written into `ids`.
     pub(crate) fn hints_at<'a>(
         &self,
         index: usize,
@@ -305,7 +311,7 @@ impl Replicas {
 }
 
 impl Environment {
-    /// The places of `key`, and who is contacted there. The ring is walked for stand-ins only if a replica is down.
+    /// The replica set of `key`. Walks the ring for fallbacks only if a replica is down.
     pub(crate) fn replicas(&self, key: KeyRef<'_>, quorums: Quorums) -> Replicas {
         let mut replicas = self.replicas_of(key.slot());
         if replicas.has_absent() && quorums == Quorums::Sloppy {
@@ -314,16 +320,16 @@ impl Environment {
         replicas
     }
 
-    /// The places of `key` for `modify`, and what of them must have a part in it.
+    /// The replica set of `key` for `modify`, and the quorum that it needs.
     pub(crate) fn places(&self, key: KeyRef<'_>, modify: &Modify<'_>, levels: Levels) -> (Replicas, Quorum) {
         let replicas = self.replicas(key, levels.quorums);
         let quorum = replicas.quorum(levels.read.max(levels.write));
-        // All of its commands are looked at for that: so only where it matters.
+        // `takes_room` inspects every command, so call it only if an owner is full.
         let is_for_full = replicas.full != 0 && !modify.takes_room();
         (if is_for_full { replicas.without_room(quorum) } else { replicas }, quorum)
     }
 
-    /// The places of `slot`, with the replicas that take no rows marked as absent.
+    /// The replica set of `slot`, with the replicas that accept no writes marked as absent.
     pub(crate) fn replicas_of(&self, slot: Slot) -> Replicas {
         let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.places(slot));
         if !self.peers.is_complete {
@@ -334,8 +340,8 @@ impl Environment {
         replicas
     }
 
-    /// Gives each absent owner the next node clockwise that is alive and has no place yet, as far as there are any: those
-    /// that are down first, since a full one still answers itself.
+    /// Assigns each absent owner the next live node clockwise that is not a contact yet, while such nodes
+    /// remain. Owners that are down come first, since a full one can still reply itself.
     fn add_stand_ins(&self, replicas: &mut Replicas, slot: Slot) {
         let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.takes_rows(node));
         for mask in [replicas.absent & !replicas.full, replicas.full] {

@@ -1,6 +1,6 @@
-//! Rows from a backup go to all replicas of their key, under the versions that they had.
+//! Restore from a backup: writes rows with their original versions to all replicas of their key.
 //!
-//! Nobody stands in, and no hint is left: a hint of so old a row would be dropped at once.
+//! Uses neither fallbacks nor hints, because a hint for such an old row would be dropped immediately.
 
 use gyre_storage::{KeyRef, Record};
 
@@ -15,7 +15,8 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Has every replica of `key` store `rows`, which are at least one. Ends in [`Outcome::Written`]. May be repeated.
+    /// Stores `rows`, which must not be empty, on every replica of `key`. Ends in [`Outcome::Written`].
+    /// Idempotent.
     pub fn restore(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rows: Record) {
         let restore = AnyOperation::Restore(Box::new(RestoreOp { rows, needed: 0, awaited: Vec::new() }));
         self.begin(shell, now, Origin::admin(tag, Consistency::All), key, restore);

@@ -1,7 +1,8 @@
-//! Scans over the keys of the whole cluster, range by range of one replica set.
+//! Cluster-wide key scans, which proceed through ranges of slots that share a replica set.
 //!
-//! Each replica names the keys that live there: what is deleted costs nothing as long as all agree. Where they do not, one of
-//! them may have missed a deletion, or a write. The keys in question are then read like any other, which repairs them as well.
+//! Each replica lists only its live keys, so tombstones cost nothing as long as the replicas agree. If they
+//! disagree, one of them may have missed a deletion or a write. The affected keys are then resolved by normal
+//! reads, which also repair them.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +20,19 @@ use crate::outcome::Outcome;
 use crate::ring::{Places, Ring, bit};
 use crate::time::Now;
 
-/// The first position prefix past the ring.
+/// The first position prefix past the end of the ring.
 pub const PREFIX_END: u64 = 1 << 32;
-/// A position prefix is the slot and this many bits of hash.
+/// A position prefix consists of the slot and this many hash bits.
 const SLOT_SHIFT: u32 = 18;
-/// A scan answers after this many pages, however few keys it has found.
+/// A scan returns after this many pages, however few keys it has found.
 const PAGES_MAX: usize = 64;
-/// About how many bytes of keys a replica may send for one page.
+/// The approximate limit on the key bytes that a replica sends for one page.
 pub(crate) const PAGE_BYTES_MAX: u32 = 4 << 20;
 
 impl Coordinator {
-    /// One page of the keys of database `db` whose position prefixes lie in `from..end`, at the read level: at least
-    /// about `keys_max` of them unless the range or the patience for empty pages ends before. Only replicas are asked,
-    /// never stand-ins, who know few of the keys. Ends in [`Outcome::Scanned`].
+    /// Scans one page of the keys of database `db` whose position prefixes lie in `from..end`, at the read
+    /// level. Returns at least about `keys_max` keys, unless the range ends or the limit on pages is reached
+    /// first. Contacts only replicas, because fallbacks have few of the keys. Ends in [`Outcome::Scanned`].
     #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands of the command")]
     pub fn scan(
         &mut self,
@@ -64,7 +65,7 @@ impl Coordinator {
     }
 }
 
-/// What is known of one replica's page.
+/// The state of one replica's page.
 #[derive(Debug)]
 enum Page {
     Idle,
@@ -76,7 +77,7 @@ enum Page {
 /// A scan in progress: one page at a time.
 #[derive(Debug)]
 pub(crate) struct ScanOp {
-    /// At least about this many keys are wanted, if there are.
+    /// The approximate number of keys to collect before returning.
     keys_max: usize,
     keys: Vec<LiveKey>,
     doubtful: Vec<Vec<u8>>,
@@ -85,17 +86,17 @@ pub(crate) struct ScanOp {
     end: u64,
     round: u8,
     pages_done: usize,
-    /// The last page ended before its range, since it had enough or took long.
+    /// Whether the last page stopped before the end of its range, because it was full or took too long.
     is_cut: bool,
     replicas: Replicas,
     quorum: Quorum,
-    /// What replicas are asked for just now.
+    /// The range currently requested from the replicas.
     range: ScanRange,
     pages: Vec<Page>,
 }
 
 impl ScanOp {
-    /// Begins the next page, or ends. Every page has its own deadline.
+    /// Starts the next page, or finishes the scan. Every page has its own deadline.
     fn next_page(&mut self, cx: &mut Context<'_>) -> Action {
         cx.deadline = cx.env.timers.scans.begin(cx.now.mono, cx.op);
         let found = self.keys.len() + self.doubtful.len();
@@ -119,14 +120,15 @@ impl ScanOp {
         self.range = ScanRange { from: self.from, end, keys_max, ..self.range };
         self.round = self.round.wrapping_add(1);
         self.pages = self.replicas.iter().map(|_| Page::Idle).collect();
-        // This node first, if it is a replica: no message.
+        // Prefer this node if it is a replica, which saves a message.
         if let Some(here) = self.replicas.index_of(cx.env.config.node) {
             self.ask(cx, here);
         }
         self.advance(cx)
     }
 
-    /// Asks replicas until as many as are needed have answered or may still; with enough answers, ends the page.
+    /// Contacts replicas until received and outstanding replies can form a quorum. Completes the page once a
+    /// quorum has replied.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         for index in 0..self.replicas.len() {
             let is_idle = matches!(self.pages.get(index), Some(Page::Idle));
@@ -156,13 +158,13 @@ impl ScanOp {
         }
     }
 
-    /// The places whose pages match, as a mask.
+    /// The mask of the replicas whose pages match.
     fn places(&self, matching: fn(&Page) -> bool) -> u8 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
         matching.fold(0, |places, (index, _)| places | bit(index))
     }
 
-    /// Joins the pages read, up to where the shortest ends, and goes on from there.
+    /// Merges the received pages up to the end of the shortest, where the scan then resumes.
     fn end_page(&mut self) {
         let read = |page| if let Page::Read(page) = page { Some(page) } else { None };
         let mut pages: Vec<KeysPage> = self.pages.drain(..).filter_map(read).collect();
@@ -180,7 +182,8 @@ impl ScanOp {
         self.pages_done += 1;
     }
 
-    /// Takes in the keys of pages that differ, as far as all of them reach.
+    /// Merges differing pages over the range that all of them cover. Keys on which they disagree go to
+    /// `doubtful`.
     fn compare(&mut self, pages: Vec<KeysPage>) {
         let replicas = pages.len();
         let mut found: BTreeMap<(u64, Vec<u8>), Vec<LiveKey>> = BTreeMap::new();
@@ -211,7 +214,7 @@ impl Operation for ScanOp {
         let Some(page @ Page::Asked) = index.and_then(|index| self.pages.get_mut(index)) else {
             return Action::Wait;
         };
-        // A page must end past its beginning, or a scan would never end.
+        // A page must advance the cursor, or the scan would never end.
         let is_ahead = |read: &KeysPage| read.next.is_none_or(|next| next > self.range.from);
         *page = match response.content {
             Content::Scanned(read) if is_ahead(&read) => Page::Read(read),

@@ -1,5 +1,5 @@
-//! What this node does for the coordinators of its peers: as a replica it stores rows and reads records, pages and clocks,
-//! and as the primary of a key it does their read-modify-writes.
+//! Serves requests from other coordinators. As a replica, this node stores rows and returns records, scan
+//! pages and its clock. As the primary of a key, it executes forwarded read-modify-writes.
 
 use gyre_storage::{Cell, Extent, KeyRef};
 
@@ -17,11 +17,12 @@ use crate::message::{Message, Reason, RequestId, ScanRange};
 use crate::node::NodeId;
 use crate::time::Now;
 
-/// How many keys a peer may ask for.
+/// The maximum number of keys that a peer may request for one page.
 const PAGE_KEYS_MAX: u32 = 200_000;
 
 impl Coordinator {
-    /// Does what peer `from` asks for, and answers by `link`; what needs the store is answered [later](answer).
+    /// Handles a request from the peer `from` and replies on `link`. Requests that need the store are
+    /// answered [later](answer).
     pub(super) fn serve(
         &mut self,
         shell: &mut dyn Shell,
@@ -94,7 +95,7 @@ impl Coordinator {
                 shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.now() });
             }
             Message::Horizon { request, databases, version } => {
-                // What this node writes from now on is newer than the horizon.
+                // Make all later writes of this node newer than the flush version.
                 let _ = self.env.clock.observe(version.hlc, now.wall);
                 shell.set_horizon(ticket(request, PeerAnswer::HorizonSet), databases, version);
             }
@@ -102,7 +103,7 @@ impl Coordinator {
         }
     }
 
-    /// Reads a record for a peer that wants it, or its digest.
+    /// Serves a peer's request for a record or its digest.
     fn serve_read(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, key: KeyRef<'_>, level: Level) {
         if let Some(record) = self.env.read_committed(shell, now.mono, ticket, key, level) {
             self.done(shell, now, ticket, Ok(Content::Found(record)));
@@ -110,7 +111,7 @@ impl Coordinator {
     }
 }
 
-/// The answer to a peer's request, from what the store has made of it.
+/// Converts the store's result into the reply to a peer's request.
 pub(super) fn answer(request: RequestId, wanted: PeerAnswer, content: Content) -> Message<'static> {
     match (content, wanted) {
         (Content::Found(record), PeerAnswer::Digested) => {

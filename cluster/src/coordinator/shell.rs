@@ -1,4 +1,5 @@
-//! What the coordinator asks of its surroundings, and the names they use for things between them.
+//! The interface between the coordinator and its environment: the [`Shell`] trait and the identifiers that
+//! cross it.
 
 use std::sync::Arc;
 
@@ -18,16 +19,16 @@ use crate::transaction::TransactionId;
 /// The key of an entry of the transaction log.
 pub(super) type LogKey = [u8; 20];
 
-/// The shell's name for an operation it started; comes back with the outcome. Means nothing to the coordinator.
+/// The shell's ID for an operation that it started, returned with the outcome. Opaque to the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag(pub u64);
 
-/// The shell's name for a link, ours or a peer's, by which a request of a peer came and its answer goes back.
+/// The shell's ID for a link, outbound or inbound, on which a peer's request arrived and its reply is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId(pub u64);
 
-/// The coordinator's name for an operation in flight. Never reused while an answer could still be under way: 32 bits
-/// of generation stand beside the 24 of the index.
+/// The coordinator's ID for an operation in flight: a 24-bit index and a 32-bit generation, so that it is
+/// never reused while a reply could still arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct OpId {
     pub(crate) index: u32,
@@ -35,10 +36,10 @@ pub struct OpId {
 }
 
 impl OpId {
-    /// How many operations can be told apart at a time.
+    /// The largest index, which limits the number of concurrent operations.
     pub(crate) const INDEX_MAX: u32 = (1 << 24) - 1;
 
-    /// The operation and its round of messages, as one number for the wire.
+    /// Packs the operation and its message round into one request ID for the wire.
     pub(crate) fn request(self, round: u8) -> RequestId {
         RequestId(
             u64::from(self.generation) << 32
@@ -47,47 +48,48 @@ impl OpId {
         )
     }
 
-    /// Takes a number of [`OpId::request`] apart again.
+    /// The inverse of [`OpId::request`].
     pub(crate) fn of_request(request: RequestId) -> (OpId, u8) {
         let [round, a, b, c, rest @ ..] = request.0.to_le_bytes();
         (OpId { index: u32::from_le_bytes([a, b, c, 0]), generation: u32::from_le_bytes(rest) }, round)
     }
 }
 
-/// What of a key's record is wanted.
+/// The part of a key's record that a read needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// All of it.
+    /// The whole record.
     Record,
-    /// Which rows there are. A long string may be left empty: reading half a gigabyte takes seconds.
+    /// Only the rows and their versions. The value of a large string may be omitted, because reading half a
+    /// gigabyte takes seconds.
     Versions,
 }
 
-/// Names something the shell does for the coordinator, in the call that brings the result. Opaque to the shell.
+/// Identifies a request to the shell in the call that delivers its result. Opaque to the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ticket {
     /// For an operation of this coordinator.
     Op(RequestId),
-    /// The same, of a read that is of [`Wanted::Versions`].
+    /// Like `Op`, for a read of [`Wanted::Versions`].
     Versions(RequestId),
-    /// For a peer's request: the result is its answer.
+    /// For a peer's request: the result becomes the reply.
     Peer {
-        /// Where the answer goes.
+        /// The link for the reply.
         link: LinkId,
         request: RequestId,
         answer: PeerAnswer,
     },
-    /// For a peer's row that was accepted: the key is unlocked, and the peer told.
+    /// For a row accepted by compare-and-set: the coordinator unlocks the key and replies to the peer.
     Accepted { link: LinkId, request: RequestId, key_hash: u64 },
     /// For the write of a transaction's intent, record or rows.
     Transaction(TransactionId),
     /// For the deletion of an entry of the transaction log.
     LogDeletion(LogKey),
-    /// For nobody: no result is wanted (bringing one does no harm).
+    /// No result is needed; delivering one is harmless.
     Nobody,
 }
 
-/// Which message answers a peer's request.
+/// The type of the reply to a peer's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerAnswer {
     /// [`Message::Applied`].
@@ -98,7 +100,7 @@ pub enum PeerAnswer {
     HorizonSet,
     /// [`Message::Found`].
     Found,
-    /// The same, unless it is a collection of more bytes.
+    /// Like `Found`, but fails if the record is a collection larger than `bytes`.
     FoundUpTo { bytes: usize },
     /// [`Message::Digested`].
     Digested,
@@ -108,72 +110,80 @@ pub enum PeerAnswer {
     Counted,
 }
 
-/// What the coordinator asks of its surroundings. No method may call back into the coordinator: results of later
-/// come by its own methods ([`applied`](super::Coordinator::applied) and so on), in this turn or another.
+/// The coordinator's interface to its environment. No method may call back into the coordinator. The shell
+/// delivers asynchronous results through the coordinator's own methods, such as
+/// [`applied`](super::Coordinator::applied), in the same or a later event-loop iteration.
 pub trait Shell {
-    /// Queues `message` on this worker's link to peer `to`. `false`: it is not sent and never will be (no link, a full
-    /// queue); the coordinator then counts the peer's answer as failed.
+    /// Queues `message` on this worker's link to the peer `to`. Returns `false` if it will never be sent (no
+    /// link, or a full queue); the coordinator then counts the request as failed.
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool;
 
-    /// Queues `message`, an answer, on the very link `link`. Dropped if the link is gone.
+    /// Queues the reply `message` on exactly the link `link`. Drops it if that link is closed.
     fn respond(&mut self, link: LinkId, message: &Message<'_>);
 
-    /// Since when nothing has moved on this worker's link to `peer`, either way, although something was due
-    /// ([`crate::pulse`]); `None` if something has, or nothing is. Then a peer that has been quiet is asked for a sign of
-    /// life, so that from `now` on something is due.
+    /// The time since which this worker's link to `peer` has made no progress in either direction although
+    /// traffic was expected ([`crate::pulse`]). Returns `None` if the link is making progress or nothing is
+    /// expected. In that case the shell pings an idle peer, so that traffic is expected from `now` on.
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
         let _ = (peer, now);
         None
     }
 
-    /// What is sent and stored next may lie in `string`: if it is long it need not be copied.
+    /// Announces that the next values to be sent and stored may be slices of `string`, so that the shell can
+    /// share a large buffer instead of copying it.
     fn lend(&mut self, string: &Arc<Vec<u8>>) {
         let _ = string;
     }
 
-    /// A copy of `value`, or a share of what it lies in.
+    /// Returns an owned `value`: a copy, or a shared slice of its buffer.
     fn keep(&mut self, value: &[u8]) -> Bytes {
         Bytes::copy_from_slice(value)
     }
 
-    /// Whether this node may hold a string of the row's key, or a deletion, that is as new or newer. Reads nothing.
+    /// Whether this node may hold a string or tombstone for the row's key that is at least as new as `row`.
+    /// Does not read the store.
     fn may_have_newer(&self, row: &Row<'_>) -> bool;
 
-    /// `key` is about to be read, and changed under `version`. From now on [`applied_behind_change`] follows the commit of older strings
-    /// of it. Answers whether no change of it is [in doubt](Shell::doubt) that is as new.
+    /// Announces a read-modify-write (RMW) of `key` with `version`, before it reads the key. From now on, the
+    /// commit of an older string of this key is reported by [`applied_behind_change`]. Returns whether
+    /// `version` is newer than every [in-doubt](Shell::doubt) RMW of the key.
     ///
     /// [`applied_behind_change`]: super::Coordinator::applied_behind_change
     fn begin_change(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
-    /// A change of `key` under `version` was given up here, but others may hold it, or get it. May say the same of other keys.
+    /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
+    /// have its row or still receive it. The mark may also cover other keys.
     fn doubt(&mut self, key: KeyRef<'_>, version: Version);
 
-    /// Another replica leads the changes that were asked for until `asked_at`, of all keys that hash to `key_hash`, than was asked first. May
-    /// say the same of other keys.
+    /// Records a primary failover for the RMWs requested up to `asked_at` on all keys that hash to
+    /// `key_hash`. The mark may also cover other keys.
     fn take_over(&mut self, key_hash: u64, asked_at: Hlc);
 
-    /// Whether [`take_over`](Shell::take_over) has said so of a change that was asked for at `asked_at`.
+    /// Whether [`take_over`](Shell::take_over) has fenced an RMW that was requested at `asked_at`.
     fn is_taken_over(&self, key_hash: u64, asked_at: Hlc) -> bool;
 
-    /// Adds `row` to this turn's batch. [`applied`](super::Coordinator::applied) follows once the batch is committed
-    /// (or has failed), unless the ticket is [`Ticket::Nobody`]. Rows of one turn are committed together or in order.
+    /// Adds `row` to the current batch. The shell calls [`applied`](super::Coordinator::applied) once the
+    /// batch has committed or failed, unless the ticket is [`Ticket::Nobody`]. The rows of one event-loop
+    /// iteration are committed together or in order.
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
 
-    /// Adds a hint to this turn's batch, so that it is stored together with the rows added before it: `target` misses
-    /// the row of `key` of version `missed`. The store may have no room for it (then it does what
-    /// [`drop_hint`](Shell::drop_hint) does), and that fails nothing.
+    /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint joins the current
+    /// batch, so it is stored together with the rows added before it. If the store has no capacity for it,
+    /// the effect is that of [`drop_hint`](Shell::drop_hint), and no operation fails.
     fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
 
-    /// A node misses the row of `key` of version `missed` and no hint can be kept of it: counts that, and marks the key's
-    /// slot, durably with this turn's batch, for repair.
+    /// Reports that a node lacks the row of `key` with the version `missed`, and that no hint can be stored.
+    /// The shell counts this and marks the key's slot for repair, durably with the current batch.
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
 
-    /// Adds to this turn's batch that entry `key` of the [transaction log](gyre_storage::Store::transaction_log) is set to `value`, or
-    /// deleted. [`applied`](super::Coordinator::applied) follows as after [`apply`](Shell::apply). A value, like a row, of
-    /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a batch of its own.
+    /// Sets the entry `key` of the [transaction log](gyre_storage::Store::transaction_log) to `value`, or
+    /// deletes it, in the current batch. The shell calls [`applied`](super::Coordinator::applied) as after
+    /// [`apply`](Shell::apply). Like a row, a value of [`large_bytes`](super::CoordinatorConfig::large_bytes)
+    /// or more may be stored in a separate batch.
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
 
-    /// Whether this node has everything of `slot` that it has ever acknowledged: see [`gyre_storage::Store::is_complete`].
+    /// Whether this node has every write to `slot` that it has ever acknowledged: see
+    /// [`gyre_storage::Store::is_complete`].
     fn is_complete(&self, slot: Slot) -> bool;
 
     /// Whether this node may write its own cells: see [`gyre_storage::Store::accepts_own_cells`].
@@ -181,40 +191,45 @@ pub trait Shell {
         true
     }
 
-    /// The record of `key` in this node's store, or [as much as it asks for](gyre_storage::Extent), from memory. `None`: it needs the disk, and
-    /// [`local_record`](super::Coordinator::local_record) follows, or [`too_large`](super::Coordinator::too_large). Rows not yet committed need
-    /// not be in it.
+    /// Reads the local record of `key`, or [the requested projection](gyre_storage::Extent), from memory.
+    /// Returns `None` if that needs a disk read; the shell then calls
+    /// [`local_record`](super::Coordinator::local_record) or [`too_large`](super::Coordinator::too_large).
+    /// The record need not include uncommitted rows.
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
 
-    /// Reads one page of live keys; [`scanned`](super::Coordinator::scanned) follows.
+    /// Reads one page of live keys, and delivers it by [`scanned`](super::Coordinator::scanned).
     fn scan(&mut self, ticket: Ticket, range: &ScanRange);
 
-    /// Counts the live keys of `slots`; [`counted`](super::Coordinator::counted) follows.
+    /// Counts the live keys of `slots`, and delivers the result by [`counted`](super::Coordinator::counted).
     fn count(&mut self, ticket: Ticket, slots: &SlotSet);
 
-    /// Makes the deletion horizon of `databases` at least `version`, durably (and puts it into the topology
-    /// document); [`applied`](super::Coordinator::applied) follows.
+    /// Durably raises the flush version of `databases` to at least `version` and records it in the topology
+    /// document, then calls [`applied`](super::Coordinator::applied).
     fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version);
 
-    /// Takes the lock of all keys that hash to `key_hash`, shared by the workers of this node, or [queues](Lock::Queued) for it, first
-    /// come, first served.
+    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](Lock::Queued) for it in FIFO order.
+    /// All workers of the node share the locks.
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock;
 
-    /// As [`lock`](Shell::lock), for a change that this node leads. A lock that is free may be granted only when the turn's other inputs
-    /// were taken in: those of the same key join the change meanwhile, and those of others wait for memory together with it.
+    /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free
+    /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key then
+    /// join the group, and the memory accesses for other keys overlap with this one's.
     fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
         self.lock(key_hash, op, claim)
     }
 
-    /// Gives the lock back.
+    /// Releases the lock.
     fn unlock(&mut self, key_hash: u64);
 
-    /// The operation started with `tag` has ended. May come before the call that starts it returns.
+    /// Reports the outcome of the operation started with `tag`, possibly before the call that started it
+    /// returns.
     ///
-    /// A write has a `receipt` unless it is known to have written nothing. A read has none; for other operations it is meaningless.
+    /// A write has a `receipt` unless it is known to have written nothing. A read has none; for other
+    /// operations it is meaningless.
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>);
 
-    /// A write of `key` with a context has left many siblings, or merged too many: the operator should know.
+    /// Reports that a write of `key` with a context has left many siblings, or has merged them because there
+    /// were too many. The shell should alert the operator.
     fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {
         let _ = (key, crowd);
     }

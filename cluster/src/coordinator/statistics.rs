@@ -1,17 +1,17 @@
-//! What the coordinator counts.
+//! Coordinator statistics.
 
 use crate::level::Consistency;
 use crate::modify::Crowd;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 
-/// Classes of operation, as far as statistics go.
+/// The classes by which operations are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperationClass {
     Read,
     /// Blind writes.
     Write,
-    /// Read-modify-writes, counted where the client is.
+    /// Read-modify-writes, counted on the client's node.
     Modify,
     /// Scans, counts, FLUSHDB and the like.
     Admin,
@@ -21,7 +21,7 @@ impl OperationClass {
     pub const ALL: [OperationClass; 4] =
         [OperationClass::Read, OperationClass::Write, OperationClass::Modify, OperationClass::Admin];
 
-    /// Its name in metrics.
+    /// The name of the class in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             OperationClass::Read => "read",
@@ -32,10 +32,10 @@ impl OperationClass {
     }
 }
 
-/// How operations of one class and level have ended.
+/// The outcome counts for one class and level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ends {
-    /// Done (a refusal by what was read is one, too).
+    /// Completed operations, including those that returned an error because of the data they read.
     pub done: u64,
     /// [`Failure::Unavailable`] or [`Failure::DiskFull`].
     pub unavailable: u64,
@@ -45,53 +45,53 @@ pub struct Ends {
     pub overloaded: u64,
 }
 
-/// What the coordinator shows: counters since it was made, which only grow, and who has fallen silent.
+/// The coordinator's monotonic counters since its creation, and the peers that are currently unresponsive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
     ends: [[Ends; 3]; 4],
-    /// Peers with a link that nobody waits for now, since nothing moves there; ascending.
+    /// Linked peers that requests currently skip because their links have stalled, in ascending order.
     pub silent: Vec<NodeId>,
     /// Reads whose replicas disagreed.
     pub digest_mismatches: u64,
-    /// Repairs sent to replicas that had answered a read, which waited for them.
+    /// Blocking read repairs, sent to replicas that had replied to the read.
     pub repairs_blocking: u64,
-    /// Repairs sent to replicas that were not asked.
+    /// Background read repairs, sent to replicas that had not replied.
     pub repairs_background: u64,
-    /// Reads that asked a further replica because the first were slow.
+    /// Hedged reads: requests to a further replica because the first ones were slow.
     pub speculative_retries: u64,
     /// Interrupted transactions that a recovery of this worker has committed.
     pub recovered_commits: u64,
     /// Interrupted transactions that a recovery of this worker has aborted.
     pub recovered_aborts: u64,
-    /// Writes with a context that left as many siblings as an operator should hear of.
+    /// Writes with a context that left enough siblings to warn the operator.
     pub siblings_many: u64,
     /// Writes with a context that kept only the newest sibling, since there were too many.
     pub siblings_merged: u64,
-    /// Siblings that these dropped.
+    /// Siblings that those writes dropped.
     pub siblings_dropped: u64,
     /// Read-modify-writes sent to the key's primary on another node.
     pub forwarded: u64,
-    /// Writes that were stamped anew, since some replica may have held what was written earlier by a clock that was ahead, or
-    /// since a read-modify-write had not seen them.
+    /// Superseded writes that were resent with a new version, because a replica may have held an earlier
+    /// write from a clock that was ahead, or because a read-modify-write had missed them.
     pub overtaken: u64,
-    /// Read-modify-writes that were tried again, since the other replicas held something else than their leader.
+    /// Read-modify-writes that were retried after a compare-and-set conflict.
     pub repeated: u64,
-    /// Rows written with nodes standing in for replicas that were down.
+    /// Rows written with fallbacks in place of replicas that were down.
     pub stood_in: u64,
-    /// How often a peer was passed over from then on, since its link stood still.
+    /// How often a peer was marked unresponsive because its link had stalled.
     pub fallen_silent: u64,
-    /// Requests of peers that were refused since they went by an earlier plan of the ring.
+    /// Peer requests rejected because they were routed by an outdated ring plan.
     pub fenced_off: u64,
-    /// Hints asked for because a replica that was alive did not acknowledge a row.
+    /// Hints requested because a live replica did not acknowledge a row.
     pub hints_late: u64,
-    /// Records that other nodes have taken over from this one for its hints.
+    /// Records that this node has delivered by hinted handoff.
     pub replayed: u64,
     /// Requests served as a replica: rows applied, records and digests read, pages scanned, read-modify-writes.
     pub served: u64,
 }
 
 impl Statistics {
-    /// How operations of this class and level have ended.
+    /// The outcome counts for `class` and `level`.
     pub fn ends(&self, class: OperationClass, level: Consistency) -> Ends {
         self.ends
             .get(class as usize)

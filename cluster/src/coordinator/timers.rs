@@ -1,4 +1,4 @@
-//! When operations are due.
+//! Timer queues for operation deadlines, hedged reads and polling.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,32 +9,32 @@ use crate::time::MonoMicros;
 /// How long an operation waits before it [polls](super::context::Context::poll_soon) again.
 pub(crate) const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// What happens to an operation when its time has come.
+/// The kind of timer that has fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Alarm {
-    /// It has waited long enough for its first replicas: another may be asked.
+    /// The first replicas are slow, so the operation may contact another.
     Slow,
-    /// It is over.
+    /// The operation has timed out.
     Deadline,
 }
 
-/// One queue per delay. Within a queue times only grow (the delay is constant, or changes so slowly that being a
-/// little late does not matter), so that setting an alarm and taking the due ones are both O(1).
+/// One FIFO queue per delay, so that both setting a timer and taking a due one are O(1). Times increase
+/// within a queue because its delay is constant, or changes so slowly that firing slightly late is harmless.
 #[derive(Debug)]
 pub(crate) struct Timers {
-    /// When to ask another replica.
+    /// When to hedge each read.
     pub(crate) slow: VecDeque<(MonoMicros, OpId)>,
-    /// Operations that poll, by when they last did.
+    /// Polling operations, by the time of their last poll.
     pub(crate) polls: VecDeque<(MonoMicros, OpId)>,
-    /// Reads, writes, read-modify-writes run here, clocks read for FLUSHDB.
+    /// Reads, writes, local read-modify-writes, and the clock reads of FLUSHDB.
     pub(crate) requests: Deadlines,
-    /// Read-modify-writes on another node: a little slower than those here.
+    /// Forwarded read-modify-writes, whose timeout is slightly longer than that of local ones.
     pub(crate) forwards: Deadlines,
-    /// Pages of scans, horizons of FLUSHDB.
+    /// Scan pages, and the flush version of FLUSHDB.
     pub(crate) scans: Deadlines,
 }
 
-/// The operations that may take `delay`, by when they began.
+/// The operations whose timeout is `delay`, by start time.
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     pub(crate) delay: Duration,
@@ -46,13 +46,13 @@ impl Deadlines {
         Deadlines { delay, begun: VecDeque::new() }
     }
 
-    /// `op`, or a step of it, begins. Answers when it is over.
+    /// Starts the timer for `op` or one of its steps, and returns the deadline.
     pub(crate) fn begin(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
         self.begun.push_back((now, op));
         now + self.delay
     }
 
-    /// `op` has been given time until `deadline`.
+    /// Sets a timer for the extended `deadline` of `op`.
     pub(crate) fn put_off(&mut self, deadline: MonoMicros, op: OpId) {
         let delay = u64::try_from(self.delay.as_micros()).unwrap_or(u64::MAX);
         self.begun.push_back((MonoMicros(deadline.0.saturating_sub(delay)), op));
@@ -70,7 +70,8 @@ impl Timers {
         }
     }
 
-    /// Takes the next alarm that is due at `now`, dropping those of operations that are no longer `alive`.
+    /// Takes the next timer that is due at `now`, and discards those of operations that are no longer
+    /// `alive`.
     pub(crate) fn pop_due(&mut self, now: MonoMicros, alive: impl Fn(OpId) -> bool) -> Option<(OpId, Alarm)> {
         for (queue, delay, alarm) in [
             (&mut self.slow, Duration::ZERO, Alarm::Slow),
@@ -93,7 +94,7 @@ impl Timers {
         None
     }
 
-    /// When the next alarm is due, as far as known: the alarm of an operation that has ended may still be counted.
+    /// When the next timer is due. The result may be the timer of an operation that has already ended.
     pub(crate) fn next(&self) -> Option<MonoMicros> {
         let slow = self.slow.front().map(|&(at, _)| at);
         let polls = self.polls.front().map(|&(at, _)| at + POLL_EVERY);
@@ -101,7 +102,8 @@ impl Timers {
         slow.into_iter().chain(polls).chain(deadlines).min()
     }
 
-    /// Since when the oldest operation is under way, as far as known: as [`Timers::next`].
+    /// The start time of the oldest operation. As with [`Timers::next`], that operation may already have
+    /// ended.
     pub(crate) fn oldest(&self) -> Option<MonoMicros> {
         self.deadlines().filter_map(|queue| Some(queue.begun.front()?.0)).min()
     }

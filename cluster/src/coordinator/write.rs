@@ -1,15 +1,19 @@
-//! The life of a write. It reads nothing.
+//! Quorum writes with last-write-wins versions. A write is blind: it reads nothing.
 //!
-//! 1. Its row gets a version and goes to the contact of every place at once. Who has it keeps a hint for an owner that is
-//!    down.
-//! 2. It is done when enough have the row. If one of these may have held a newer one by then, that was written by a clock which is
-//!    ahead, perhaps before this write began. So the row is stamped anew and sent once more: the answers have brought the clocks
-//!    along. What is newer still was written meanwhile. A read-modify-write that is newer would have to have seen the row, and
-//!    has not ([`super::modify`]): so the row is sent until none is.
-//! 3. Then it *lingers* until every contact has answered or its time is up (or at once, if too many linger).
-//! 4. Owners that then are not known to have the row, and have no hint either, get one from a node that has it.
+//! 1. The coordinator assigns the row a version and sends it to all contacts in parallel. For each owner that
+//!    is down, one recipient stores a hint.
+//! 2. The write succeeds once a quorum has the row, unless one of those replicas reports it as *superseded*:
+//!    - The replica may hold a newer row from a clock that is ahead, perhaps written before this write began.
+//!      The coordinator, whose clock the replies have advanced, resends the row once with a new version. Any
+//!      row that is newer still was written concurrently.
+//!    - A newer read-modify-write (RMW) may have missed the row ([`super::modify`]). The coordinator resends
+//!      the row with a new version until no RMW is newer.
+//! 3. The write *completes in the background*, until every contact has replied or the deadline has passed.
+//!    This step is skipped if too many writes are in it.
+//! 4. For each owner that has neither acknowledged the row nor been given a hint, a node that has the row
+//!    stores a hint.
 //!
-//! Read-modify-writes end with the same round.
+//! RMWs end with the same write round.
 
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, KeyRef, Row, UnixMillis, Version};
@@ -29,8 +33,8 @@ use crate::ring::{PLACES_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Writes `value` to `key`, or with `None` deletes it, blindly. Ends in [`Outcome::Written`]. Returns the id of the operation;
-    /// `None` if nothing was sent.
+    /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. Ends in
+    /// [`Outcome::Written`]. Returns the operation's ID, or `None` if nothing was sent.
     #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands of the command")]
     pub fn write(
         &mut self,
@@ -78,7 +82,7 @@ impl Coordinator {
 pub(crate) struct WriteOp {
     round: WriteRound,
     is_finished: bool,
-    /// What it writes, until it is written for the last time.
+    /// The value and expiry, retained while the row may have to be resent.
     again: Option<Again>,
     is_repeated: bool,
     sent_at: MonoMicros,
@@ -124,7 +128,7 @@ impl WriteOp {
     fn write_again(&mut self, cx: &mut Context<'_>, again: Again) -> Action {
         cx.env.statistics.overtaken += 1;
         let version = match self.round.overtaken {
-            // The next change must not be stamped after it before it has arrived.
+            // Use a version far enough ahead that no RMW gets a later one before the row arrives.
             Overtaken::ByChange => cx.env.stamp_ahead(cx.now, cx.now.mono.since(self.sent_at)),
             _ => cx.env.stamp(cx.now),
         };
@@ -157,31 +161,32 @@ impl Operation for WriteOp {
     }
 }
 
-/// One row on its way to the replicas of its key.
+/// The replication of one row to the replicas of its key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteRound {
     pub(crate) replicas: Replicas,
     pub(crate) quorum: Quorum,
     round: u8,
     pub(crate) version: Version,
-    /// The place of this node, if the row counts only once it is stored here, whatever the others say.
+    /// This node's position, if the write succeeds only once the row is stored locally, regardless of the
+    /// other replies.
     pub(crate) required: Option<usize>,
-    /// The places that had no room for it.
+    /// The mask of the replicas that rejected the row because their disks are full.
     full: u8,
     overtaken: Overtaken,
 }
 
-/// What may be newer than a row, as far as those say that have it.
+/// The kind of write that may have superseded a row, as reported by the replicas that stored it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Overtaken {
     No,
     ByWrite,
-    /// A read-modify-write that need not have seen the row.
+    /// An RMW that may have missed the row.
     ByChange,
 }
 
 impl WriteRound {
-    /// A row that is yet to be sent, and that a `quorum` of `replicas` must have.
+    /// Creates a round for a row that has yet to be sent and must reach a `quorum` of `replicas`.
     pub(crate) fn new(replicas: Replicas, quorum: Quorum, round: u8, version: Version) -> WriteRound {
         WriteRound { replicas, quorum, round, version, required: None, full: 0, overtaken: Overtaken::No }
     }
@@ -191,14 +196,14 @@ impl WriteRound {
         self.send_to(cx, row, u8::MAX);
     }
 
-    /// As [`send`](WriteRound::send), to the places in the mask `places` alone.
+    /// Like [`send`](WriteRound::send), but only to the positions in the mask `places`.
     pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, places: u8) {
         let (replicas, round) = (self.replicas, self.round);
         for (index, node) in replicas.iter().filter(|(index, _)| places & bit(*index) != 0) {
             let is_sent = if replicas.has_absent() {
                 let (here, mut ids) = (replicas.index_of(cx.env.config.node), [[0; 8]; PLACES_MAX]);
                 let hints = replicas.hints_at(index, here, &mut ids);
-                // An owner that is back since the operation began has its hint.
+                // An owner that has returned since the operation began is covered by its hint.
                 replicas.is_reachable(index) && cx.apply_at(node, round, row, hints)
             } else {
                 cx.apply_at(node, round, row, HintTargets::NONE)
@@ -209,14 +214,15 @@ impl WriteRound {
         }
         cx.env.statistics.stood_in += u64::from(replicas.has_stand_ins());
         if row.body == Body::Tombstone {
-            // What is deleted is what makes room. Nobody counts on it, and the hint stays.
+            // Deletions free space, so full owners receive them too. Their replies do not count, and their
+            // hints remain.
             for owner in replicas.full() {
                 cx.apply_at(owner, round, row, HintTargets::NONE);
             }
         }
     }
 
-    /// The request by which peers are asked in this round.
+    /// The request ID of this round.
     pub(crate) fn request(&self, cx: &Context<'_>) -> RequestId {
         cx.op.request(self.round)
     }
@@ -254,18 +260,18 @@ impl WriteRound {
         }
     }
 
-    /// Whether no contact's answer is outstanding.
+    /// Whether no contact's reply is outstanding.
     pub(crate) fn is_settled(&self) -> bool {
         self.quorum.pending() == 0
     }
 
-    /// Whether it must be stored here, and is on its way into the store.
+    /// Whether a required local commit is still outstanding.
     pub(crate) fn is_storing(&self) -> bool {
         self.required.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
-    /// The row's time is up: has a node that has it keep a hint for every owner that may not, unless one is kept already. If
-    /// nobody is known to have the row there is nothing to hand over.
+    /// Ends the round: for every owner that may lack the row and has no hint yet, stores a hint on a node
+    /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn leave_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
         if quorum.acked() == 0 || quorum.is_unanimous() {
@@ -289,20 +295,22 @@ impl WriteRound {
         }
     }
 
-    /// The outcome of a write whose level cannot be met any more, or not in time.
+    /// The outcome of a write that can no longer meet its level, or has timed out.
     pub(crate) fn give_up(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
-        // A row of this node's own cell is stored once there is room.
+        // A row of this node's own cell is still stored once space is free, so its outcome is unknown.
         if self.required.is_none() && self.full.count_ones() as usize == self.replicas.len() {
             return Action::fail(Failure::DiskFull { needed, taking: 0 });
         }
-        // All may have it whose word was wanted, but for one that must not be missing.
+        // Report too few acknowledgements even if a quorum has the row, because the required local one is
+        // missing.
         Action::time_out(needed, acked.min(needed.saturating_sub(1)))
     }
 }
 
 impl Context<'_> {
-    /// Stores `row` on `node`, with hints for those that miss it. `false` if that cannot be.
+    /// Stores `row` on `node`, with hints for the replicas that miss it. Returns `false` if the request
+    /// cannot be sent.
     pub(crate) fn apply_at(
         &mut self,
         node: NodeId,
@@ -320,7 +328,8 @@ impl Context<'_> {
         (self.env.peers.is_complete || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 
-    /// Has `node`, which holds what `target` misses of the key, keep a hint. `false` if that cannot be.
+    /// Stores a hint for `target` on `node`, which has the rows that `target` missed. Returns `false` if the
+    /// request cannot be sent.
     pub(crate) fn keep_hint(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
         let key = self.key;
         if self.is_self(node) {

@@ -1,11 +1,11 @@
-//! What proposers and voters say to each other, and its bytes.
+//! Paxos messages between proposers and acceptors, and their encoding.
 //!
 //! ```text
 //! type: u8 | epoch: u64 | ballot | 1 PREPARE   option of value
 //!                                | 2 PROMISE   disk: u64 | option of { ballot | value }
 //!                                | 3 ACCEPT    value
 //!                                | 4 ACCEPTED  disk: u64
-//!                                | 5 REFUSED   1 PROMISED ballot, 2 NO VOTE, 3 UNTRUE text
+//!                                | 5 REJECTED  1 PROMISED ballot, 2 NO VOTE, 3 INVALID text
 //!                                | 6 BEHIND
 //! ballot = round, clock, node: u64        value = length: u32 | bytes        little-endian
 //! ```
@@ -14,72 +14,74 @@ use gyre_storage::{Hlc, Version};
 
 use crate::wire::{Malformed, Reader, put_option, put_text};
 
-/// The longest value that can be decided, in bytes.
+/// Maximum size of a proposed value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
-/// The longest reason of a refusal, in bytes. What is longer is cut.
+/// Maximum length of a rejection reason, in bytes. Longer reasons are truncated.
 pub const REASON_BYTES_MAX: usize = 256;
 
-/// The number of one try of one proposer. Ballots are ordered, and none is used twice, since no stamp is.
+/// A Paxos ballot number. Ballots are totally ordered, and unique because versions are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ballot {
-    /// Greater than that of every ballot that the proposer was refused for in this epoch. So a clock that was far ahead blocks
-    /// nobody, and nobody must stamp what its own clock does not show.
+    /// Greater than the round of every ballot that caused this proposer a rejection in this epoch. A proposer
+    /// can thus outbid a clock that was far ahead without issuing a future timestamp itself.
     pub round: u64,
-    /// When it began, and who proposes.
+    /// The start time of the ballot, and the proposer's node ID.
     pub stamp: Version,
 }
 
-/// A value that a voter has accepted, and the ballot in which it did.
+/// A value that an acceptor has accepted, with its ballot.
 pub type Accepted = (Ballot, Vec<u8>);
 
-/// Why a voter does not take part in a ballot.
+/// Why an acceptor rejects a ballot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It has promised itself to a later ballot.
+    /// The acceptor has promised a higher ballot.
     #[error("has promised itself to node {:016x}", .0.stamp.node)]
     Promised(Ballot),
-    /// Its disk is not the one that has the vote.
+    /// The node's current disk is not the one registered as an acceptor.
     #[error("its disk has no vote")]
     NoVote,
-    /// It sees that the proposal is not true.
+    /// The proposed value failed the acceptor's validation.
     #[error("{0}")]
     Untrue(String),
 }
 
-/// A message about the value of one epoch.
+/// A Paxos message for one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DecideMessage {
-    /// The epoch that its sender wants to have decided.
+    /// The epoch that the sender is trying to decide.
     pub epoch: u64,
-    /// The try that it belongs to.
+    /// The ballot that the message belongs to.
     pub ballot: Ballot,
-    /// What is said.
+    /// The message body.
     pub content: Content,
 }
 
-/// What a [`DecideMessage`] says.
+/// The body of a [`DecideMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// "Take part in no earlier ballot, and tell me what you have accepted." Phase 1a of Paxos. With what is proposed, to be
-    /// consented to; `None` once the proposer is bound to a value that was accepted before.
+    /// Phase 1a: requests a promise to reject lower ballots, and the last accepted value.
+    ///
+    /// Carries the proposed value for validation, or `None` once the proposer has adopted a previously
+    /// accepted value.
     Prepare(Option<Vec<u8>>),
-    /// "I promise." Phase 1b.
+    /// Phase 1b: the promise.
     Promise {
-        /// The voter's disk.
+        /// The acceptor's disk ID.
         disk: u64,
-        /// What it accepted last.
+        /// The value that the acceptor last accepted.
         accepted: Option<Accepted>,
     },
-    /// "Accept this value." Phase 2a.
+    /// Phase 2a: requests that the value be accepted.
     Accept(Vec<u8>),
-    /// "I have accepted it." Phase 2b.
+    /// Phase 2b: the value was accepted.
     Accepted {
-        /// The voter's disk.
+        /// The acceptor's disk ID.
         disk: u64,
     },
-    /// "Not with me."
+    /// Rejects a `Prepare` or an `Accept`.
     Refused(Refusal),
-    /// "I know of no such epoch yet. Tell me what was decided."
+    /// The sender has not reached the request's epoch, and needs the decided topology.
     Behind,
 }
 
@@ -123,7 +125,7 @@ impl Refusal {
 }
 
 impl DecideMessage {
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.content {
             Content::Prepare(_) => 1,
@@ -148,10 +150,10 @@ impl DecideMessage {
         }
     }
 
-    /// Reads a message, all of `bytes`.
+    /// Decodes a message that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`], for a value that is too long, too.
+    /// [`Malformed`] if the encoding is invalid or a value is too long.
     pub fn decode(bytes: &[u8]) -> Result<DecideMessage, Malformed> {
         let reader = &mut Reader::new(bytes);
         let (number, epoch, ballot) = (reader.u8()?, reader.u64()?, Ballot::decode(reader)?);

@@ -1,30 +1,34 @@
-//! Deciding: the members of a cluster settle on one value for each epoch.
+//! Single-decree Paxos (Lamport, *Paxos Made Simple*, 2001): the cluster members agree on one value for each
+//! epoch.
 //!
-//! This is single-decree Paxos (Lamport, *Paxos Made Simple*, 2001), once for each epoch: a proposer asks all voters for a
-//! promise, then asks them to accept its value, or the one that a voter has accepted in the latest ballot before. What a
-//! majority has accepted in one ballot is decided, and no later ballot can bring another value. Nobody leads: whoever
-//! proposes may finish what another one began. Values are bytes here.
+//! A proposer requests promises from all acceptors. It then asks them to accept the previously accepted value
+//! with the highest ballot, or its own value if there is none. A value that a majority accepts in one ballot
+//! is decided, and no later ballot can decide another. There is no distinguished leader: any proposer may
+//! complete another's proposal. Values are opaque bytes to this module.
 //!
-//! # What differs from the paper
-//! - **A voter is a disk**, not a node. A node that has lost its disk has forgotten what it promised. It comes back under
-//!   another number, and has no vote until the others have decided to give it one. It may propose meanwhile.
-//! - **The voters change with each epoch**: those of the next one follow from what was decided. The caller works them out.
-//! - **Consent**: a voter refuses a proposal that it sees to be untrue. It is asked together with the promise, as afterwards the
-//!   proposer may be bound to the value of another. A value that was accepted before had the consent of a majority: who has
-//!   accepted one is not asked, and once a promise shows one the proposer asks the others anew, for the promise alone. So what
-//!   may have been decided can always be finished, even when it is no longer true.
-//! - **Ballots** are a round and a [`Version`]. The paper wants numbers that no two proposers share, and that a proposer
-//!   remembers over a restart. A stamp is that already; the round lets it outbid a clock that was ahead.
+//! # Differences from the paper
+//! - **An acceptor is a disk**, not a node. A node that loses its disk has lost its promises. It returns with
+//!   a new disk ID and has no vote until the others decide to give it one. It may propose in the meantime.
+//! - **The acceptors change with each epoch.** The caller derives the next set from the decided value.
+//! - **Validation.** An acceptor rejects a proposal that it can tell is invalid. This happens in phase 1,
+//!   because the proposer may afterward have to adopt another value. A previously accepted value has already
+//!   been validated by a majority. An acceptor that holds one therefore skips validation, and once a promise
+//!   reveals one, the proposer repeats its prepare without a value. A value that may have been decided can
+//!   thus always be completed, even if it is no longer valid.
+//! - **Ballots** consist of a round and a [`Version`]. The paper requires ballot numbers that are unique
+//!   across proposers and restarts, which versions already are. The round lets a proposer outbid a clock that
+//!   was ahead.
 //!
-//! # What the caller must do
-//! - Stamp each proposal with its hybrid clock, which never shows the same twice, also after a restart.
-//! - Perform [`Effect::Save`], and say so by [`Decide::saved`] once it is *durable*. Answers are held back until then. Only one
-//!   save is under way at a time, so that none can overtake another.
-//! - When a value is decided: save the topology it leads to, then [`Decide::enter`] the next epoch, and tell the others. This
-//!   module does not spread decisions; it only says who is behind ([`Effect::Tell`]).
-//! - Propose again when it fails. Nodes that do so at the same time can outbid each other for ever: let them take turns.
-//! - Take another number for the disk when its data is lost, damaged, or older than what the node has answered by
-//!   ([`crate::starts`]).
+//! # Caller's obligations
+//! - Timestamp each proposal with the hybrid logical clock, which never repeats, even across restarts.
+//! - Perform [`Effect::Save`], and call [`Decide::saved`] once the write is *durable*. Replies are withheld
+//!   until then. Only one save is in flight at a time, so saves cannot be reordered.
+//! - When a value is decided, persist the resulting topology, [`Decide::enter`] the next epoch, and notify
+//!   the other nodes. This module does not disseminate decisions. It only reports lagging nodes
+//!   ([`Effect::Tell`]).
+//! - Retry failed proposals. Dueling proposers can outbid each other forever, so stagger the retries.
+//! - Choose a new disk ID when the data is lost, corrupted, or older than the state from which the node has
+//!   already replied ([`crate::starts`]).
 
 mod message;
 mod proposal;
@@ -44,68 +48,71 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// Who has a vote: a node, as long as it has the disk with which it took its seat.
+/// The identity of an acceptor: a node together with the disk that it was registered with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Voter {
     /// The node.
     pub node: NodeId,
-    /// The number under which it took its seat: another one after each loss of its disk.
+    /// The disk ID under which the node was registered. It changes after each disk loss.
     pub disk: u64,
 }
 
-/// What is to be done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Save this document durably in place of the last, then call [`Decide::saved`].
+    /// Durably replace the acceptor's metadata record with these bytes, then call [`Decide::saved`].
     Save(Vec<u8>),
     /// Send the message; drop it if there is no link.
     Send {
-        /// To whom: never this node.
+        /// The recipient, which is never this node.
         to: NodeId,
-        /// What.
+        /// The message to send.
         message: DecideMessage,
     },
-    /// The node does not know of the last decision: send it the topology.
+    /// Send the topology to this node, which has missed the last decision.
     Tell(NodeId),
-    /// This value is decided, for ever. It may be another than the one proposed here.
+    /// The value is decided, permanently. It may differ from the value that this node proposed.
     Decided {
         /// The epoch.
         epoch: u64,
         /// The value.
         value: Vec<u8>,
     },
-    /// The proposal has failed: its time is up, or too many have refused. The value may still be decided, by another proposer.
+    /// The proposal timed out, or too many acceptors rejected it. Another proposer may still get its value
+    /// decided.
     Failed(Standing),
 }
 
-/// The value is too long to be proposed.
+/// The value exceeds [`VALUE_BYTES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a value of {0} bytes is longer than {VALUE_BYTES_MAX}")]
 pub struct TooLong(pub usize);
 
-/// One node's part in deciding: its vote, if it has one, and its proposal, if there is one.
+/// One node's Paxos state: its acceptor, if it has a vote, and its current proposal, if any.
 #[derive(Debug)]
 pub struct Decide {
     me: Voter,
     /// The epoch whose value is to be decided.
     epoch: u64,
     voters: BTreeSet<Voter>,
-    /// Of this epoch, or of a later one if the topology on disk is older than the vote: then it does not count.
+    /// The acceptor state. It belongs to a later epoch if the persisted topology is older than it, and the
+    /// node then has no vote.
     vote: Vote,
-    /// Answers that leave with the next save; the latest for each node.
+    /// Replies waiting for the next save: the latest one for each node.
     held: BTreeMap<NodeId, DecideMessage>,
-    /// Answers that leave once the save that is under way is done.
+    /// Replies waiting for the save in flight.
     saving: Option<BTreeMap<NodeId, DecideMessage>>,
-    /// That of the next ballot.
+    /// The round of the next ballot.
     round: u64,
     proposal: Option<Proposal>,
 }
 
 impl Decide {
-    /// The part of `me` in deciding the value of `epoch` with these `voters`. `saved` is the last document that was saved.
+    /// Starts Paxos on `me` for `epoch`, with `voters` as the acceptors. `saved` is the last persisted
+    /// acceptor state.
     ///
     /// # Errors
-    /// [`Malformed`] if `saved` is damaged. The vote is lost then, as if the disk were.
+    /// [`Malformed`] if `saved` is corrupt. The vote is then lost, as if the disk had been lost.
     pub fn start(
         me: Voter,
         epoch: u64,
@@ -119,8 +126,10 @@ impl Decide {
         Ok(decide)
     }
 
-    /// The epoch before `epoch` is decided, and the topology that says so is saved. A proposal for it ends without a word.
-    /// Nothing happens if `epoch` is not later than the one that was entered last.
+    /// Advances to `epoch`. The previous epoch must be decided and its topology persisted. A pending proposal
+    /// is dropped without an effect.
+    ///
+    /// Does nothing unless `epoch` is later than the current epoch.
     pub fn enter(&mut self, epoch: u64, voters: BTreeSet<Voter>) {
         if epoch > self.epoch {
             (self.epoch, self.voters) = (epoch, voters);
@@ -130,11 +139,11 @@ impl Decide {
         }
     }
 
-    /// Proposes `value` for the epoch, in place of an earlier proposal of this node. Ends with [`Effect::Decided`] or, at `until`,
-    /// with [`Effect::Failed`].
+    /// Proposes `value` for the current epoch, replacing this node's earlier proposal. Ends with
+    /// [`Effect::Decided`] or, by `until`, with [`Effect::Failed`].
     ///
     /// # Errors
-    /// [`TooLong`], and nothing happens.
+    /// [`TooLong`] if `value` is too large. Nothing changes in that case.
     pub fn propose(
         &mut self,
         stamp: Hlc,
@@ -152,20 +161,21 @@ impl Decide {
         Ok(())
     }
 
-    /// How the proposal stands, if there is one.
+    /// The status of the current proposal, if any.
     #[must_use]
     pub fn standing(&self) -> Option<Standing> {
         self.proposal.as_ref().map(|proposal| proposal.standing(&self.voters))
     }
 
-    /// Time has passed. Expected every second or so.
+    /// Fails the proposal if its deadline has passed. Call about once a second.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         if self.proposal.as_ref().is_some_and(|proposal| proposal.until <= now) {
             self.fail(effects);
         }
     }
 
-    /// Takes a message of an authenticated peer. `judge` says why a value is not true, as far as this node can see.
+    /// Handles a message from an authenticated peer. `judge` validates a proposed value against this node's
+    /// knowledge, and returns the reason if it is invalid.
     pub fn receive(
         &mut self,
         from: NodeId,
@@ -197,12 +207,13 @@ impl Decide {
                 self.held.insert(from, DecideMessage { epoch, ballot, content });
                 self.save(effects);
             }
-            // Nothing has changed: it may leave at once.
+            // A rejection changes no state, so it need not wait for a save.
             Err(refusal) => self.say(from, ballot, Content::Refused(refusal), effects),
         }
     }
 
-    /// The save that was asked for last is done; `is_durable` is false if it has failed, or may not survive a crash.
+    /// Reports that the last requested save has finished. `is_durable` is false if it failed or may not
+    /// survive a crash.
     pub fn saved(&mut self, is_durable: bool, effects: &mut Vec<Effect>) {
         let answers = self.saving.take().unwrap_or_default();
         for (to, message) in answers.into_iter().filter(|_| is_durable) {
@@ -215,7 +226,7 @@ impl Decide {
         self.vote.epoch == self.epoch && self.voters.contains(&self.me)
     }
 
-    /// What was promised for an earlier epoch does not matter any more.
+    /// Discards the acceptor state of an earlier epoch.
     fn renew_vote(&mut self) {
         if self.vote.epoch < self.epoch {
             self.vote = Vote::on(self.epoch);
@@ -233,7 +244,8 @@ impl Decide {
         }
     }
 
-    /// Sends, or takes it at once if it is for this node, which consents to what it proposes.
+    /// Sends a message, or handles it directly if it is addressed to this node. A node does not validate its
+    /// own proposal.
     fn send(&mut self, to: NodeId, message: DecideMessage, effects: &mut Vec<Effect>) {
         if to == self.me.node {
             self.receive(to, message, &|_| Ok(()), effects);
@@ -242,7 +254,7 @@ impl Decide {
         }
     }
 
-    /// Asks all voters who have not answered this node's proposal yet.
+    /// Sends a request to every acceptor that has not yet granted the current phase.
     fn ask(&mut self, content: &Content, effects: &mut Vec<Effect>) {
         let Some(proposal) = &self.proposal else { return };
         let ballot = proposal.ballot;
@@ -253,7 +265,7 @@ impl Decide {
         }
     }
 
-    /// A voter has answered a proposal of this node.
+    /// Handles an acceptor's reply to this node's proposal.
     fn answered(&mut self, from: NodeId, ballot: Ballot, answer: Content, effects: &mut Vec<Effect>) {
         if let Content::Refused(Refusal::Promised(later)) = &answer {
             self.round = self.round.max(later.round.saturating_add(1));

@@ -1,4 +1,4 @@
-//! One try to have a value decided: the proposer of Paxos.
+//! The Paxos proposer, for one ballot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,39 +7,40 @@ use super::message::{Accepted, Ballot, Refusal};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// How a proposal stands: whom it waits for.
+/// The acceptors that are holding up a proposal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Who has not answered.
+    /// The acceptors that have not replied.
     pub silent: BTreeSet<NodeId>,
-    /// Who takes no part, and why.
+    /// The acceptors that rejected the proposal, with their reasons.
     pub refused: BTreeMap<NodeId, Refusal>,
 }
 
-/// What an answer leads to.
+/// The proposer's next action after a reply.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Wait for more.
+    /// Wait for more replies.
     Wait,
-    /// Ask for promises without consent, who has not given one: the proposal has become bound.
+    /// The proposer has adopted a previously accepted value: resend the prepare, without validation, to
+    /// acceptors that have not promised.
     AskAgain,
-    /// A majority has promised: ask all to accept the value.
+    /// A majority has promised: start phase 2.
     Accept,
     /// A majority has accepted the value.
     Decided,
-    /// No majority is possible any more.
+    /// A majority is no longer possible.
     Lost,
 }
 
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub(super) ballot: Ballot,
-    /// The caller's, until the proposal is bound.
+    /// The caller's value, until a previously accepted value is adopted.
     pub(super) value: Vec<u8>,
     pub(super) until: MonoMicros,
-    /// In which ballot the value was accepted before, if it is not the caller's.
+    /// The ballot in which `value` was previously accepted, if it was adopted.
     bound: Option<Ballot>,
-    /// A majority has promised. What counts from then on is who has accepted.
+    /// Whether a majority has promised. From then on, `answered` counts acceptances.
     has_promises: bool,
     answered: BTreeSet<NodeId>,
     refused: BTreeMap<NodeId, Refusal>,
@@ -66,7 +67,7 @@ impl Proposal {
         let is_newly_bound = was_free && self.bound.is_some();
         self.has_promises = self.answered.len() >= majority;
         if self.has_promises || is_newly_bound {
-            // Consent does not matter any more.
+            // Validation failures no longer matter.
             self.refused.retain(|_, refusal| !matches!(refusal, Refusal::Untrue(_)));
         }
         if self.has_promises {
@@ -93,7 +94,7 @@ impl Proposal {
         if voters.saturating_sub(self.refused.len()) < majority { Next::Lost } else { Next::Wait }
     }
 
-    /// Who is to be asked again for a promise.
+    /// Whether `node` has granted the current phase, and so need not be asked again.
     pub(super) fn has_answered(&self, node: NodeId) -> bool {
         self.answered.contains(&node)
     }

@@ -1,33 +1,35 @@
-//! Deciding under faults: seeded worlds of one to seven nodes that propose at the same time, crash in the middle of anything, lose
-//! disks and lag epochs behind, over a network that delays, reorders, repeats and drops.
+//! Deterministic simulation of Paxos under faults. In each seeded world, one to seven nodes propose
+//! concurrently, crash at any point, lose disks and lag epochs behind, while the network delays, reorders,
+//! duplicates and drops messages.
 //!
-//! Always: an epoch has one value, which was proposed for it, and to which a majority had consented. Once the faults are
-//! over, one more epoch is decided in bounded time. Deliberate bugs show that the worlds are hard enough.
+//! Safety: each epoch has one value, which was proposed for that epoch and validated by a majority. Liveness:
+//! after the faults stop, another epoch is decided in bounded time. Planted bugs show that the faults are
+//! severe enough.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::*;
 
-/// How many worlds a plain test run simulates; `GYRE_DECIDE_WORLDS` sets another number.
+/// Default number of simulated worlds. `GYRE_DECIDE_WORLDS` overrides it.
 const WORLDS: u64 = 20_000;
-/// Among how many worlds a deliberate bug must be found.
+/// Number of worlds within which each planted bug must be found.
 const WORLDS_WITH_BUG: u64 = 20_000;
 const FAULTS_UNTIL_MS: u64 = 400;
 const TICK_MS: u64 = 10;
-/// For how long each node may propose alone, once the faults are over.
+/// Length of the time slice in which only one node proposes, after the faults stop.
 const TURN_MS: u64 = 40;
-/// A turn in which each node learns which ballots there are, one in which it wins, and one for what is still under way.
+/// One time slice to learn the existing ballots, one to win, and one for messages still in flight.
 const TURNS_PER_NODE: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
     None,
-    /// Answers leave before the save, so a crash makes a voter forget what it promised.
+    /// Replies are sent before the save, so a crash loses an acceptor's promise.
     AnswersBeforeSave,
-    /// A node that has lost its disk votes under the old number.
+    /// A node that has lost its disk votes under its old disk ID.
     LostDiskVotes,
-    /// The proposer does not look at what voters have accepted.
+    /// The proposer ignores previously accepted values.
     IgnoresAccepted,
 }
 
@@ -45,19 +47,19 @@ struct Node {
     core: Option<Decide>,
     life: u64,
     disk: u64,
-    /// On disk: the epoch of the topology, and the vote.
+    /// Persisted state: the topology epoch and the acceptor state.
     epoch: u64,
     vote: Option<Vec<u8>>,
-    /// How far ahead its clock is.
+    /// How far the node's clock is ahead.
     ahead_ms: u64,
 }
 
-/// What is proposed and decided: who votes next.
+/// A proposed value, which names the next epoch's acceptors.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Proposed {
     number: u64,
     by: u64,
-    /// Everybody sees that it is true.
+    /// Whether the value passes validation on every node.
     is_plain: bool,
     voters: BTreeSet<Voter>,
 }
@@ -69,7 +71,7 @@ struct World {
     order: u64,
     agenda: BinaryHeap<Reverse<(u64, u64, Happening)>>,
     nodes: Vec<Node>,
-    /// The voters of each epoch, from 0 on; the last is not decided yet.
+    /// The acceptors of each epoch, starting at 0. The last epoch is undecided.
     voters: Vec<BTreeSet<Voter>>,
     decided: Vec<Vec<u8>>,
     proposed: BTreeMap<(u64, Vec<u8>), Proposed>,
@@ -78,7 +80,7 @@ struct World {
     delay_ms: usize,
     eager: usize,
     doubt: u64,
-    /// Whose proposal failed last, and why.
+    /// The node whose proposal failed last, and why.
     failed: Option<(usize, Standing)>,
     error: Option<String>,
 }
@@ -125,7 +127,7 @@ impl World {
         world
     }
 
-    /// Runs to the end, or to the first breach.
+    /// Runs to the end, or to the first invariant violation.
     fn run(mut self) -> Result<usize, String> {
         let end_ms = FAULTS_UNTIL_MS + 150 + TURN_MS * TURNS_PER_NODE * self.nodes.len() as u64;
         let mut decided_in_faults = None;
@@ -181,7 +183,7 @@ impl World {
         }
     }
 
-    /// A save ends, unless the node has crashed meanwhile. It may have failed.
+    /// Completes a save, possibly with a failure, unless the node has crashed since requesting it.
     fn saved(&mut self, at: usize, life: u64, document: Vec<u8>) {
         if self.nodes[at].life != life || self.nodes[at].core.is_none() {
             return;
@@ -212,7 +214,7 @@ impl World {
         let me = Voter { node: id(at), disk: self.nodes[at].disk };
         if with_disk && self.can_lose(me) {
             self.lost.insert(me);
-            // It is told the topology of some other node.
+            // The node receives the topology from a random node.
             let other = self.random.usize(..self.nodes.len());
             let epoch = self.nodes[other].epoch;
             let node = &mut self.nodes[at];
@@ -223,8 +225,8 @@ impl World {
         }
     }
 
-    /// Whether a majority keeps its disks: of the voters of each epoch whose value some node may still have to find out, and of
-    /// all who may vote next.
+    /// Whether losing `disk` leaves an intact majority in every acceptor set that still matters: those of
+    /// epochs that some node has yet to learn, and those proposed for the next epoch.
     fn can_lose(&self, disk: Voter) -> bool {
         let known = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
         let open = self.decided.len() as u64;
@@ -279,7 +281,7 @@ impl World {
         let voters = self.random.choose_multiple(voters, size).into_iter().collect();
         let value = number.to_le_bytes().to_vec();
         self.proposed.insert((epoch, value.clone()), Proposed { number, by: id(at).0, is_plain, voters });
-        // No stamp repeats: each has a number of its own in the low bits.
+        // A sequence number in the low bits makes each timestamp unique.
         let stamp = Hlc(((self.now_ms + self.nodes[at].ahead_ms) << 16) + (number & 0xffff));
         let patience =
             if self.has_faults() { 10 + self.random.usize(..200) as u64 } else { TURN_MS - TICK_MS };

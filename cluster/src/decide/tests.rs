@@ -1,4 +1,4 @@
-//! What the module claims, one thing at a time. `simulation.rs` has all at once, with faults.
+//! Unit tests of individual Paxos properties. `simulation.rs` tests them together, under faults.
 
 use std::collections::VecDeque;
 
@@ -6,12 +6,12 @@ use super::*;
 
 const SOON: MonoMicros = MonoMicros(1_000);
 
-/// Nodes whose messages and saves arrive at once.
+/// A fault-free cluster in which messages and saves complete immediately.
 struct Calm {
     nodes: Vec<Decide>,
-    /// Who neither hears nor says anything.
+    /// Nodes that are unreachable.
     silent: BTreeSet<NodeId>,
-    /// Who consents to nothing.
+    /// Nodes on which every value fails validation.
     doubtful: BTreeSet<NodeId>,
 }
 
@@ -34,7 +34,7 @@ impl Calm {
         self.nodes.iter_mut().find(|decide| decide.me.node.0 == node).unwrap()
     }
 
-    /// What comes of it when `node` proposes `value`.
+    /// Has `node` propose `value`, and returns the outcome.
     fn propose(&mut self, node: u64, clock: u64, value: &str) -> Vec<Effect> {
         let mut effects = Vec::new();
         self.node(node).propose(Hlc(clock), SOON, value.into(), &mut effects).unwrap();
@@ -125,7 +125,7 @@ fn a_node_that_lost_its_disk_may_propose_but_has_no_vote() {
     three.silent.clear();
     assert_eq!(three.propose(3, 11, "b"), decided("b"));
 
-    // Nor does it count what it says as the new disk.
+    // A proposer also ignores promises made under the new disk ID.
     let mut one = Decide::start(Voter { node: NodeId(1), disk: 1 }, 7, voters(3), None).unwrap();
     let mut effects = Vec::new();
     one.propose(Hlc(5), SOON, b"c".to_vec(), &mut effects).unwrap();

@@ -1,4 +1,4 @@
-//! What one disk has promised and accepted: the acceptor of Paxos, and its document.
+//! The Paxos acceptor: the promised ballot and accepted value of one disk, and their persistent encoding.
 //!
 //! ```text
 //! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }        as in the messages
@@ -9,11 +9,11 @@ use crate::wire::{Malformed, Reader, put_option};
 
 const FORMAT: u8 = 1;
 
-/// The vote of one disk on the value of one epoch.
+/// The acceptor state of one disk for one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Vote {
     pub(super) epoch: u64,
-    /// It takes part in no ballot before this one.
+    /// The acceptor rejects all lower ballots.
     promised: Ballot,
     accepted: Option<Accepted>,
 }
@@ -23,8 +23,10 @@ impl Vote {
         Vote { epoch, ..Vote::default() }
     }
 
-    /// Promises itself to `ballot`, and tells what it has accepted. Who has accepted something is not asked for consent: the
-    /// proposer will be bound to that, or to what was accepted later.
+    /// Promises `ballot` and returns the previously accepted value.
+    ///
+    /// Validation is skipped if there is such a value, because the proposer will have to adopt it or one
+    /// accepted later.
     pub(super) fn promise(
         &mut self,
         ballot: Ballot,
@@ -46,7 +48,7 @@ impl Vote {
         Ok(())
     }
 
-    /// The same ballot may ask again: messages repeat.
+    /// An equal ballot passes, because messages can be duplicated.
     fn check(&self, ballot: Ballot) -> Result<(), Refusal> {
         if ballot < self.promised { Err(Refusal::Promised(self.promised)) } else { Ok(()) }
     }

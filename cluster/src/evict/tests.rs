@@ -1,4 +1,4 @@
-//! An evictor with a store in memory.
+//! Tests of the evictor against an in-memory store.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SLOTS, Store, UnixMillis, Versi
 
 use super::*;
 
-/// Room for about 10,000 keys.
+/// Enough for about 10,000 keys.
 const LIMIT_BYTES: u64 = 1_300_000;
 
 struct Node {
@@ -41,7 +41,7 @@ impl Node {
         keys.for_each(|key| self.put(KeyRef::new(0, &key.to_le_bytes()), expiry, Body::Value(&[0; 100])));
     }
 
-    /// How many are there.
+    /// Reads `keys` and returns how many exist.
     fn get(&mut self, keys: Range<u32>) -> usize {
         self.ms += 1_000;
         let now = UnixMillis(self.ms);
@@ -50,7 +50,7 @@ impl Node {
         keys.filter(|key| read(key).is_live(now)).count()
     }
 
-    /// Until there is no step to take.
+    /// Runs the evictor until no step is due.
     fn run(&mut self) -> EvictionStatus {
         let now = Now { mono: MonoMicros(self.ms * 1_000), wall: UnixMillis(self.ms) };
         for _ in 0..100 {

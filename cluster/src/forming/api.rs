@@ -1,32 +1,33 @@
-//! What goes into the machine of formation, and what comes out.
+//! Inputs and outputs of the bootstrap state machine.
 
 use super::{Ballot, FormingMessage, Refusal};
 use crate::node::NodeId;
 use crate::topology::{Endpoint, Member, Topology};
 use crate::wire::{Malformed, Reader};
 
-/// What a node knows when it starts.
+/// A node's bootstrap configuration.
 #[derive(Clone, Debug)]
 pub struct FormingOptions {
-    /// The entry it would have in a topology, with the incarnation of this start. Its state does not matter.
+    /// The node's prospective topology entry, with the incarnation of this start. Its state is ignored.
     pub member: Member,
     pub cluster_name: String,
     pub replication_factor: u8,
-    /// The configured seeds; those past [`SEEDS_MAX`](super::SEEDS_MAX) are ignored. May name the node itself.
+    /// The configured seeds, which may include the node itself. Those beyond [`SEEDS_MAX`](super::SEEDS_MAX)
+    /// are ignored.
     pub seeds: Vec<Endpoint>,
-    /// How long everything must stay the same before a cluster is proposed, in milliseconds.
+    /// How long the set of nodes must be stable before a cluster is proposed, in milliseconds.
     pub settle_ms: u64,
-    /// Random bits: the cluster's id, if this node forms it.
+    /// Random bits from which the cluster ID is derived if this node proposes.
     pub random: u128,
-    /// The store holds data of an earlier cluster: the node takes part in forming a cluster, and joins none that exists,
-    /// which might have deleted what it brings.
+    /// Whether the store holds data from an earlier cluster. Such a node may bootstrap a new cluster, but
+    /// never joins an existing one, which might have deleted the keys that it brings.
     pub has_data: bool,
 }
 
-/// A promise given: kept on disk until the node belongs to a cluster.
+/// A promise to a proposer, persisted until the node belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// To whom, and for which try.
+    /// The proposer and attempt that were promised.
     pub ballot: Ballot,
     pub addr: Endpoint,
 }
@@ -34,7 +35,7 @@ pub struct Promise {
 impl Promise {
     const FORMAT: u8 = 1;
 
-    /// The promise as bytes, for disk.
+    /// Encodes the promise for disk.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![Promise::FORMAT];
         self.ballot.encode(&mut out);
@@ -42,7 +43,7 @@ impl Promise {
         out
     }
 
-    /// Reads a promise, all of `bytes`.
+    /// Decodes a promise that occupies all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Promise, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != Promise::FORMAT {
@@ -54,99 +55,102 @@ impl Promise {
     }
 }
 
-/// What happened.
+/// An input to the bootstrap state machine.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The handshake with the seed of this index is done: `node` answers there.
+    /// The handshake with a seed has completed and identified it as `node`.
     SeedResolved {
-        /// Which of [`FormingOptions::seeds`].
+        /// Index into [`FormingOptions::seeds`].
         seed: usize,
-        /// Who answers there.
+        /// The node at the seed's address.
         node: NodeId,
     },
-    /// The seed of this index turned out to be this node itself.
+    /// A seed turned out to be this node itself.
     SeedIsSelf {
-        /// Which of [`FormingOptions::seeds`].
+        /// Index into [`FormingOptions::seeds`].
         seed: usize,
     },
-    /// The connection to the seed of this index is lost.
+    /// The connection to a seed was lost.
     SeedLost {
-        /// Which of [`FormingOptions::seeds`].
+        /// Index into [`FormingOptions::seeds`].
         seed: usize,
     },
     /// A message from an authenticated peer.
     Message { from: NodeId, message: FormingMessage },
-    /// Time has passed. Expected every 100 ms or so.
+    /// A timer tick, expected about every 100 ms.
     Tick,
 }
 
-/// What is to be done, in this order: what is to be saved must be durable before any later effect is begun.
+/// An action for the caller. Perform effects in order, and make each save durable before starting any later
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Save the promise durably, instead of an earlier one.
+    /// Persist the promise durably, replacing any earlier one.
     SavePromise(Promise),
     /// Send the message over any link to the node; drop it if there is none.
     Send { to: NodeId, message: FormingMessage },
-    /// See to it that there is a link to the node. Given again and again; nothing is to be done if there is one.
+    /// Connect to the node unless there is already a link. Emitted repeatedly.
     Dial {
         node: NodeId,
-        /// Where it can be dialled.
+        /// The node's peer address.
         addr: Endpoint,
     },
-    /// The node belongs to this cluster from now on: save all of this durably, then act on it. The last that this
-    /// machine decides; messages of fresh nodes are from now on answered by [`greet`](super::greet).
+    /// The node now belongs to this cluster: persist all fields durably, then act on them.
+    ///
+    /// This is the state machine's final decision. From now on [`greet`](super::greet) handles messages from
+    /// fresh nodes.
     Join {
         topology: Topology,
-        /// The node's incarnation: that of its options, or a later one.
+        /// The node's incarnation: the one in its options, or a higher one.
         incarnation: u64,
-        /// The node's seat is that of a member with data, which this disk does not hold.
+        /// Whether the topology lists the node as owning data that this disk does not hold.
         has_lost_its_disk: bool,
     },
-    /// The node cannot be admitted as it is configured: tell the operator and stop.
+    /// The node cannot be admitted with its current configuration: report this to the operator and stop.
     Refused(Refusal),
 }
 
-/// Why no cluster has formed yet: one line for the log.
+/// Why no cluster has formed yet, displayed as one log line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Waiting {
-    /// Nothing is awaited: the node belongs to a cluster.
+    /// Bootstrap is complete: the node belongs to a cluster.
     #[error("done: this node belongs to a cluster")]
     Done,
     /// A seed cannot be reached.
     #[error("no peer answers at seed {addr}, which node {named_by:?} names")]
     Seed {
         addr: Endpoint,
-        /// Whose seed it is.
+        /// The node that is configured with this seed.
         named_by: NodeId,
     },
-    /// A node that must take part is not heard.
+    /// A required node is unresponsive.
     #[error("node {node:?} is connected to the seeds but does not answer here")]
     Silent { node: NodeId },
-    /// A node that must take part was configured with another replication factor.
+    /// A required node is configured with a different replication factor.
     #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]
     ReplicationFactor { node: NodeId, ours: u8, theirs: u8 },
-    /// The node is bound to a proposer whose outcome it does not know.
+    /// The node has promised an attempt whose outcome it does not know.
     #[error("node {:?} at {} proposed a cluster; waiting for its outcome", .0.ballot.proposer, .0.addr)]
     Promise(Box<Promise>),
-    /// The seeds form the cluster among themselves and invite or admit this node.
+    /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
     Invitation,
-    /// Another node is to propose.
+    /// Another node is the proposer.
     #[error("waiting for node {from:?} to propose the cluster")]
     Proposal {
-        /// The proposer to be.
+        /// The expected proposer.
         from: NodeId,
     },
-    /// Everyone is there; more may come.
+    /// All required nodes are present, and more may still arrive.
     #[error("{nodes} nodes are ready to form a cluster")]
     Settling {
-        /// How many, this one included.
+        /// Number of nodes present, including this one.
         nodes: usize,
     },
-    /// This node proposes and waits for promises.
+    /// This node has proposed and is waiting for promises.
     #[error("waiting for {missing} nodes to agree")]
     Agreement {
-        /// How many have not promised.
+        /// Number of nodes that have not promised.
         missing: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! Tries: proposing, promising, and how a try ends.
+//! Bootstrap attempts: proposing, promising, and committing or aborting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +9,26 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Member;
 
-/// How long a try waits for nodes outside the core, in milliseconds.
+/// How long an attempt waits for nodes outside the core, in milliseconds.
 pub(super) const PATIENCE_MS: u64 = 1_000;
-/// How long a try waits for the core, in milliseconds.
+/// How long an attempt waits for the core, in milliseconds.
 pub(super) const ATTEMPT_MS: u64 = 4_000;
-/// The shortest pause after a try that failed, in milliseconds; as much again is added at random.
+/// Minimum backoff after a failed attempt, in milliseconds. Random jitter adds up to the same amount.
 const BACKOFF_MS: u64 = 500;
-/// A core that is complete waits at most this many settle times for the nodes around it to settle.
+/// A complete core waits at most this many settle periods for the set of other nodes to stabilize.
 const SETTLES_MAX: u64 = 5;
 
-/// A try under way.
+/// An attempt in progress.
 #[derive(Debug)]
 pub(super) struct Attempt {
     ballot: Ballot,
     since: MonoMicros,
     asked_at: Option<MonoMicros>,
-    /// Everyone asked, and whether they have promised.
+    /// The invited nodes, and whether each has promised.
     pub(super) asked: BTreeMap<NodeId, bool>,
 }
 
-/// Since when who would be asked has been the same.
+/// The nodes that would be invited, and since when each set has been stable.
 #[derive(Debug, Default)]
 pub(super) struct Settling {
     core: BTreeMap<NodeId, u64>,
@@ -38,13 +38,14 @@ pub(super) struct Settling {
 }
 
 impl Forming {
-    /// Another node asks for this node's promise.
+    /// Handles another node's request for a promise.
     pub(super) fn proposed(&mut self, now: MonoMicros, asked: Promise, effects: &mut Vec<Effect>) {
         let (ballot, me) = (asked.ballot, self.options.member.id);
         let bound_to = match &self.promise {
             Some(held) if self.view.is_over(&held.ballot) => None,
             Some(held) if held.ballot.proposer == ballot.proposer => {
-                // The proposer runs one try at a time: a later one says that the earlier is over.
+                // A proposer runs one attempt at a time, so a later attempt implies that the earlier one has
+                // ended.
                 let order = |ballot: &Ballot| (ballot.incarnation, ballot.attempt);
                 if order(&ballot) < order(&held.ballot) {
                     return;
@@ -58,7 +59,7 @@ impl Forming {
         let message = if let Some(holder) = bound_to {
             FormingMessage::Busy { ballot, holder }
         } else {
-            // A node that proposes itself yields to the lower id: its own try is over before the promise is given.
+            // A proposer yields to a lower ID, and must end its own attempt before it promises.
             self.end_attempt(now);
             if self.promise.as_ref() != Some(&asked) {
                 self.promise = Some(asked.clone());
@@ -78,7 +79,8 @@ impl Forming {
         }
     }
 
-    /// `from` is bound to `holder`. A node outside the core is left out; for one of the core, the higher id yields.
+    /// Handles a reply that `from` has promised `holder`. A node outside the core is left out of the attempt.
+    /// For a core node, the proposer with the higher ID yields.
     pub(super) fn turned_down(&mut self, now: MonoMicros, from: NodeId, ballot: Ballot, holder: NodeId) {
         let Ok(core) = self.core(now) else { return };
         let Some(attempt) = &mut self.attempt else { return };
@@ -95,14 +97,14 @@ impl Forming {
         }
     }
 
-    /// Ends the try under way: with a cluster if it has all it needs, without if its time is up.
+    /// Commits the current attempt if it has the required promises, or aborts it on timeout.
     pub(super) fn conclude(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let Some(attempt) = &self.attempt else { return };
         let age = now.micros_since(attempt.since) / 1_000;
         let promised: BTreeSet<NodeId> =
             attempt.asked.iter().filter(|&(_, &accepted)| accepted).map(|(&node, _)| node).collect();
         let me = self.options.member.id;
-        // Seen again at this very moment: nobody may have gone, and nobody's seeds may have changed.
+        // Recompute the core at commit time, since a node may have disappeared or changed its seeds.
         let has_core = matches!(self.core(now), Ok(Some(core))
             if core.iter().all(|node| *node == me || promised.contains(node)));
         let has_time = age < PATIENCE_MS && promised.len() < attempt.asked.len();
@@ -120,7 +122,7 @@ impl Forming {
         }
     }
 
-    /// Begins a try if this is the node to do so and everything has settled.
+    /// Starts an attempt if this node is the proposer and the set of nodes is stable.
     pub(super) fn propose(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let me = self.options.member.id;
         let (Ok(Some(core)), None, None) = (self.core(now), &self.promise, &self.attempt) else {
@@ -146,11 +148,11 @@ impl Forming {
         let asked =
             core.iter().chain(&guests).filter(|&&node| node != me).map(|&node| (node, false)).collect();
         self.attempt = Some(Attempt { ballot, since: now, asked_at: None, asked });
-        // A node whose only seed is itself needs nobody's promise.
+        // A node whose only seed is itself needs no promises.
         self.conclude(now, effects);
     }
 
-    /// Whether it is for this node to propose.
+    /// Whether this node is the proposer.
     fn is_chosen(&self, core: &BTreeSet<NodeId>) -> bool {
         #[cfg(test)]
         if self.is_rival {
@@ -174,7 +176,7 @@ impl Forming {
         self.settling.guests_since = self.settling.guests_since.max(self.settling.core_since);
     }
 
-    /// Asks those who have not promised, again and again.
+    /// Sends the proposal, and periodically resends it, to the nodes that have not promised.
     pub(super) fn ask(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let Some(attempt) = &mut self.attempt else { return };
         if attempt.asked_at.is_some_and(|at| now.micros_since(at) < STATUS_MS * 1_000) {
@@ -189,7 +191,7 @@ impl Forming {
         }
     }
 
-    /// The try under way, if any, is over; everyone is told at once.
+    /// Aborts the current attempt, if any, and schedules an immediate status broadcast.
     pub(super) fn end_attempt(&mut self, now: MonoMicros) {
         if self.attempt.take().is_some() {
             let jitter = u64::try_from(self.cluster_id(self.attempts) % u128::from(BACKOFF_MS)).unwrap_or(0);
@@ -198,7 +200,7 @@ impl Forming {
         }
     }
 
-    /// The id of the cluster that try number `attempt` is to form. Never zero.
+    /// The cluster ID that attempt number `attempt` proposes. Never zero.
     pub(super) fn cluster_id(&self, attempt: u64) -> u128 {
         let mut seed = [0u8; 24];
         let (random, number) = seed.split_at_mut(16);

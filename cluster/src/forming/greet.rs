@@ -1,17 +1,19 @@
-//! The other side of formation: what members of a cluster say to nodes that do not belong to one yet.
+//! The member side of bootstrap: replies to nodes that do not belong to a cluster yet.
 
 use super::FormingMessage;
 use crate::node::NodeId;
 use crate::topology::{Changed, Topology};
 
-/// What a member of a cluster answers to a message of forming, and what that changes in its topology: whatever changed
-/// must be durable before the answer is sent.
+/// Handles a bootstrap message on a cluster member, and returns the topology change and the reply. The change
+/// must be durable before the reply is sent.
 ///
-/// A fresh node that is not in the document is told to ask; if it asks it is [admitted](Topology::admit) as Joining; if
-/// it is in the document it is sent it, and if that shows it that it has lost its disk, it asks for its seat. (That no other
-/// process of its id lives the [handshake](crate::handshake) has made sure.) A member that meets a fresh peer in a handshake
-/// (its cluster id is 0) should send it [`FormingMessage::Formed`] without being asked: so a seed that lost its disk learns
-/// that there is a cluster.
+/// A fresh node that is not in the topology is told to request admission, and is then
+/// [admitted](Topology::admit) as Joining. A fresh node that is in the topology is sent it, and reclaims its
+/// membership if this shows that it has lost its disk. (The [handshake](crate::handshake) has ensured that no
+/// other live process has its ID.)
+///
+/// When a handshake reveals a fresh peer (cluster ID 0), a member should send [`FormingMessage::Formed`]
+/// unprompted, so that a seed that lost its disk learns that the cluster exists.
 pub fn greet(
     topology: &mut Topology,
     from: NodeId,

@@ -1,4 +1,4 @@
-//! The messages of cluster formation and their bytes.
+//! Bootstrap messages and their encoding.
 //!
 //! ```text
 //! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | ended: u64
@@ -8,107 +8,107 @@
 //!          | 4 BUSY      ballot | holder: u64
 //!          | 5 FORMED    cluster id: u128
 //!          | 6 ADMIT     member
-//!          | 7 DOCUMENT  topology
-//!          | 8 REFUSED   code: u8 | …
+//!          | 7 TOPOLOGY  topology
+//!          | 8 REJECTED  code: u8 | …
 //! ballot = proposer, incarnation, attempt: u64 | cluster id: u128
 //! ```
-//! Integers, texts, addresses, members and topologies are written as in the [topology](crate::topology).
+//! Integers, strings, addresses, members and topologies are encoded as in the [topology](crate::topology).
 
 use crate::node::NodeId;
 use crate::topology::{CLUSTER_NAME_BYTES_MAX, Endpoint, Member, Topology, TopologyError};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// The most seeds a node may have.
+/// Maximum number of seeds per node.
 pub const SEEDS_MAX: usize = 64;
-/// The most fresh nodes that form a cluster together; more join it once it has formed.
+/// Maximum number of nodes that bootstrap a cluster together. Further nodes join after it has formed.
 pub const FORMING_NODES_MAX: usize = 1_024;
 
-/// One try of one proposer to form a cluster.
+/// Identifies one proposer's attempt to form a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ballot {
     pub proposer: NodeId,
     pub incarnation: u64,
-    /// Counts the tries of that incarnation, from 1.
+    /// The attempt number within that incarnation, starting at 1.
     pub attempt: u64,
-    /// The id the cluster is to have; of this try only, never zero.
+    /// The proposed cluster ID: unique to this attempt, and never zero.
     pub cluster_id: u128,
 }
 
-/// A seed as the node that was given it sees it.
+/// A configured seed and the node that it resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeedView {
-    /// The address it was given.
+    /// The configured address.
     pub addr: Endpoint,
-    /// The node that answers there now; `None` while none does.
+    /// The node currently reachable at that address, if any.
     pub node: Option<NodeId>,
 }
 
-/// What a fresh node says of itself, again and again, to everyone it can reach.
+/// The state that a fresh node periodically broadcasts to all nodes that it can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The entry it would have in a topology.
+    /// The node's prospective topology entry.
     pub member: Member,
-    /// Counts the statuses of this incarnation: an overtaken one is ignored.
+    /// Sequence number within this incarnation. A superseded status is ignored.
     pub seq: u64,
-    /// The replication factor it was configured with.
+    /// The node's configured replication factor.
     pub replication_factor: u8,
-    /// All its attempts up to this number are over, without a cluster.
+    /// All of the node's attempts up to this number have aborted.
     pub ended: u64,
     pub seeds: Vec<SeedView>,
-    /// The fresh nodes that it hears.
+    /// The fresh nodes from which this node is receiving statuses.
     pub known: Vec<(NodeId, Endpoint)>,
 }
 
-/// What fresh nodes, and members with fresh nodes, say to each other.
+/// A message between fresh nodes, or between a fresh node and a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FormingMessage {
-    /// "I am fresh, and this is what I see."
+    /// A fresh node's periodic status.
     Status(Box<Status>),
-    /// "Promise me not to form any other cluster."
+    /// Requests a promise not to form any other cluster.
     Propose {
         ballot: Ballot,
         addr: Endpoint,
-        /// The replication factor of the cluster.
+        /// The replication factor of the proposed cluster.
         replication_factor: u8,
     },
-    /// "Promised, and on disk."
+    /// The sender has promised, and the promise is durable.
     Accept { ballot: Ballot },
-    /// "I am bound to another proposer."
+    /// The sender has already promised another proposer.
     Busy {
-        /// The try that is turned down for now.
+        /// The attempt that is rejected for now.
         ballot: Ballot,
-        /// Who holds the promise.
+        /// The proposer that holds the promise.
         holder: NodeId,
     },
-    /// "I belong to a cluster, and you do not yet: ask to be admitted."
+    /// The sender belongs to a cluster, to which the recipient should request admission.
     Formed { cluster_id: u128 },
-    /// "Admit me."
+    /// Requests admission to the recipient's cluster.
     Admit {
-        /// The entry of the node that asks.
+        /// The topology entry of the requesting node.
         member: Box<Member>,
     },
-    /// "This is the cluster that you belong to."
+    /// The topology of the cluster that the recipient belongs to.
     Document(Box<Topology>),
-    /// "You cannot be admitted."
+    /// Admission is denied.
     Refused(Refusal),
 }
 
-/// Why a node is not admitted: for its operator to change.
+/// Why a node is denied admission. The operator must resolve the cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The node's id belongs to a member that is alive, or to one that left.
+    /// The node's ID belongs to a live member, or to one that has left.
     #[error(
         "node id {id} is that of another process of the cluster, or of a member that left; give this node another one \
          (change or remove --node-id, and remove its data directory)"
     )]
     IdTaken { id: NodeId },
-    /// The node was configured with another cluster name.
+    /// The node is configured with a different cluster name.
     #[error("the cluster is named {cluster:?}, this node was configured for {node:?}")]
     ClusterName { cluster: String, node: String },
-    /// The cluster has as many members as it can.
+    /// The cluster has reached its maximum number of members.
     #[error("the cluster is full")]
     Full,
-    /// The cluster exists already, and the node brings data of another.
+    /// The cluster already exists, and the node holds data from another cluster.
     #[error(
         "its seeds belong to a cluster that exists ({cluster:032x}), and a directory with data joins none: name only nodes \
          that are started with --new-cluster, too, or no seeds at all"
@@ -136,7 +136,7 @@ impl Ballot {
 }
 
 impl FormingMessage {
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             FormingMessage::Status(status) => {
@@ -177,10 +177,11 @@ impl FormingMessage {
         }
     }
 
-    /// Reads a message, all of `bytes`.
+    /// Decodes a message that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`]; for a topology of an unknown format too, since the handshake has agreed on a version.
+    /// [`Malformed`] if the encoding is invalid. This includes an unknown topology format, since the
+    /// handshake has negotiated the version.
     pub fn decode(bytes: &[u8]) -> Result<FormingMessage, Malformed> {
         if let Some((7, document)) = bytes.split_first() {
             let topology = Topology::decode(document).map_err(|_| Malformed)?;
@@ -273,7 +274,8 @@ impl Refusal {
 }
 
 impl From<TopologyError> for Refusal {
-    /// Why [`Topology::admit`] refused a member that was decoded, and so is within its bounds.
+    /// Converts an error from [`Topology::admit`]. The member was decoded, so its fields are known to be
+    /// within their limits.
     fn from(error: TopologyError) -> Refusal {
         match error {
             TopologyError::IdTaken { id } => Refusal::IdTaken { id },

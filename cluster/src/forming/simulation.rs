@@ -1,8 +1,8 @@
-//! Formation under faults: seeded worlds of processes that start late, crash in the middle of anything and come back,
-//! over a network that delays, reorders, drops, duplicates and cuts.
+//! Deterministic simulation of bootstrap under faults. In each seeded world, processes start late, crash at
+//! any point and restart, while the network delays, reorders, drops and duplicates messages and cuts links.
 //!
-//! Safety, at every step: all topologies on all disks are of one cluster. Liveness, after the faults: every process
-//! belongs to it.
+//! Safety, checked at every step: all persisted topologies belong to one cluster. Liveness, checked after the
+//! faults stop: every process is a member of it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -12,12 +12,12 @@ use fastrand::Rng;
 use super::*;
 use crate::ring::VNODES_DEFAULT;
 
-/// How many worlds a plain test run simulates; `GYRE_FORMING_WORLDS` sets another number.
+/// Default number of simulated worlds. `GYRE_FORMING_WORLDS` overrides it.
 const WORLDS: u64 = 300;
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
 const TICK_MS: u64 = 100;
-/// The settle time of a calm world.
+/// The settle time of a fault-free world.
 pub(super) const SETTLE_MS: u64 = 500;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -41,13 +41,13 @@ struct Process {
     id: NodeId,
     seeds: Vec<usize>,
     role: Role,
-    /// Counts the starts: also the incarnation.
+    /// Number of starts, which is also the incarnation.
     life: u64,
     promise: Option<Vec<u8>>,
     topology: Option<Vec<u8>>,
-    /// Who it can send to.
+    /// The processes that this one can send to.
     links: BTreeSet<usize>,
-    /// At which of its seeds' processes a handshake is done.
+    /// The seed processes with which a handshake has completed.
     resolved: BTreeSet<usize>,
 }
 
@@ -62,12 +62,12 @@ pub(super) struct World {
     delay_ms: u64,
     crash_percent: u64,
     settle_ms: u64,
-    /// Whether processes propose that are not the lowest of their core.
+    /// Whether processes other than the lowest ID of their core also propose.
     has_rivals: bool,
-    /// The longest time for which a crashed process stays down.
+    /// Maximum downtime of a crashed process.
     pause_ms: u64,
     faults_until_ms: u64,
-    /// If set, seed lists change when processes start again, and all that ever were name this process.
+    /// If set, seed lists change across restarts, and every list includes this process.
     root: Option<usize>,
 }
 
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// A world without faults of processes with these seeds, each starting at its time.
+    /// A fault-free world. Each process is given as its seeds and its start time.
     pub(super) fn calm(processes: &[(&[usize], u64)]) -> World {
         let seeds = processes.iter().map(|(seeds, _)| seeds.to_vec()).collect();
         let mut world = World::of(seeds, Rng::with_seed(processes.len() as u64));
@@ -141,7 +141,7 @@ impl World {
         world
     }
 
-    /// Runs until `end_ms`. Answers the state in which each process belongs to the cluster, as it knows it.
+    /// Runs until `end_ms`, and returns each process's membership state according to its own topology.
     pub(super) fn states_at(&mut self, end_ms: u64) -> Vec<Option<MemberState>> {
         self.run_until(end_ms);
         let topologies = self.topologies();
@@ -163,7 +163,7 @@ impl World {
         for process in 0..count {
             let at = self.rng.u64(..spread);
             self.after(at, Happening::Start { process });
-            // Whatever happened to it, it is back at the end.
+            // Every process is restarted after the faults stop.
             self.after(FAULTS_UNTIL_MS + 100, Happening::Start { process });
             let crashes = if self.rng.u64(..100) < 40 { 1 + self.rng.u64(..crashes_max) } else { 0 };
             for _ in 0..crashes {
@@ -264,7 +264,7 @@ impl World {
             self.processes[index].seeds = list_with(&mut self.rng, self.processes.len(), root);
         }
         let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
-        // Faults that end let the chosen one win.
+        // Competing proposers stop with the faults, so that the designated one can win.
         let has_rivals = self.has_rivals && self.has_faults();
         let process = &mut self.processes[index];
         process.life += 1;
@@ -466,14 +466,14 @@ pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
     }
 }
 
-/// A random seed list that names `root`.
+/// A random seed list that includes `root`.
 fn list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
     let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..count)).collect();
     list.push(root);
     list
 }
 
-/// Random seed lists, all of which lead to one node: the condition under which one cluster is promised.
+/// Random seed lists that all lead to one node, which is the condition that guarantees a single cluster.
 fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
     loop {
         let density = 1 + rng.u64(..3);

@@ -1,4 +1,4 @@
-//! Claims about formation, one at a time. What holds under all faults together is in the simulation.
+//! Unit tests of individual bootstrap properties. The simulation tests them together, under faults.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -63,7 +63,7 @@ fn status(id: u64, incarnation: u64, seq: u64, ended: u64, seeds: &[(usize, u64)
     }))
 }
 
-/// The messages among the effects, statuses left out.
+/// The messages sent by `effects`, excluding statuses.
 fn said(effects: &[Effect]) -> Vec<&FormingMessage> {
     let sent = effects.iter().filter_map(|effect| match effect {
         Effect::Send { message, .. } => Some(message),
@@ -124,7 +124,7 @@ fn nothing_forms_while_any_seed_is_unreachable() {
     assert_eq!(world.states_at(3_600_000), [None, None, None]);
     assert!(world.waiting(0).to_string().contains("seed sim:2"), "{}", world.waiting(0));
     assert_eq!(world.states_at(3_605_000), [ACTIVE, ACTIVE, ACTIVE]);
-    // Not even if it is the seed of a seed.
+    // The same holds if the unreachable node is only a seed of a seed.
     let mut world = World::calm(&[(&[1], 0), (&[2], 0), (&[0], 100_000)]);
     assert_eq!(world.states_at(99_000), [None, None, None]);
 }
@@ -199,7 +199,7 @@ fn a_proposer_yields_to_a_lower_id_and_never_to_a_higher() {
     assert!(!forming.is_done() && said(&effects).is_empty(), "its own try is over");
 }
 
-/// A proposer 5 with the seeds 6 and 7, which name all three, and the guest 8, at the time it proposes.
+/// Node 5 at the moment it proposes. Its seeds 6 and 7 list all three nodes, and node 8 is outside the core.
 fn proposer_of_three() -> (Forming, Ballot, u64) {
     let (mut forming, _) = start(options(5, 1, &[6, 7]), None);
     step(&mut forming, 0, Event::SeedResolved { seed: 0, node: NodeId(6) });
@@ -270,7 +270,7 @@ fn a_seed_that_has_gone_stops_the_birth() {
 
 #[test]
 fn a_node_that_lost_its_disk_gets_its_seat_back_empty_as_a_later_incarnation() {
-    // Started seven times, then its disk was lost: it counts from one again.
+    // The node started seven times and then lost its disk, so its incarnation restarts at one.
     let mut topology = Topology::form(9, "test", 3, [member(NodeId(1), 0, 7), member(NodeId(2), 0, 1)]);
     let document = |topology: &Topology| message(2, FormingMessage::Document(Box::new(topology.clone())));
     let (mut forming, _) = start(options(1, 1, &[2]), None);
@@ -288,7 +288,7 @@ fn a_node_that_lost_its_disk_gets_its_seat_back_empty_as_a_later_incarnation() {
     let (changed, _) = greet(&mut topology, NodeId(1), &ask);
     assert!(changed.members && !changed.plan, "nothing moves");
     assert!(!greet(&mut topology, NodeId(1), &ask).0.any(), "asking twice changes nothing");
-    // Somebody who has not heard of it yet is asked, too, for the same.
+    // A member with a stale topology receives the same request.
     assert_eq!(said(&step(&mut forming, 3, document(&stale))), [&ask]);
     let effects = step(&mut forming, 4, document(&topology));
     let [Effect::Join { topology, incarnation: 8, has_lost_its_disk: true }] = &effects[..] else {

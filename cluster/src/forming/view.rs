@@ -1,4 +1,5 @@
-//! What a fresh node sees of the others: their latest statuses, and who must agree before a cluster may form.
+//! A fresh node's view of its peers: their latest statuses, and the core that must agree before a cluster
+//! forms.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,10 +9,11 @@ use super::{ALIVE_MS, Waiting};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// After this long without a status a node is forgotten, in milliseconds.
+/// Time without a status after which a node is dropped from the view, in milliseconds.
 const FORGET_MS: u64 = 60_000;
 
-/// The latest status of every fresh node that this node hears directly. Hearsay decides nothing.
+/// The latest status received directly from each fresh node. Secondhand information is never used for
+/// decisions.
 #[derive(Debug, Default)]
 pub(super) struct View {
     heard: BTreeMap<NodeId, Heard>,
@@ -24,8 +26,8 @@ struct Heard {
 }
 
 impl View {
-    /// Takes a status that has arrived at `now`. Answers whether it tells of a node, an incarnation or a seed that
-    /// was not known: such news are worth passing on at once.
+    /// Records a status received at `now`. Returns whether it reveals a new node, incarnation or seed, which
+    /// should be propagated immediately.
     pub(super) fn hear(&mut self, now: MonoMicros, status: Status) -> bool {
         let is_full = self.heard.len() >= FORMING_NODES_MAX;
         match self.heard.entry(status.member.id) {
@@ -49,7 +51,7 @@ impl View {
         }
     }
 
-    /// Drops nodes that have been silent for long.
+    /// Drops the nodes that have been silent for [`FORGET_MS`].
     pub(super) fn forget(&mut self, now: MonoMicros) {
         self.heard.retain(|_, heard| now.micros_since(heard.at) < FORGET_MS * 1_000);
     }
@@ -64,18 +66,18 @@ impl View {
         self.heard.get(&node).filter(|heard| is_alive(now, heard)).map(|heard| &heard.status)
     }
 
-    /// The recent statuses.
+    /// The latest statuses of all nodes that count as reachable.
     pub(super) fn all_alive(&self, now: MonoMicros) -> impl Iterator<Item = &Status> {
         self.heard.values().filter(move |heard| is_alive(now, heard)).map(|heard| &heard.status)
     }
 
-    /// Everyone heard and not yet forgotten.
+    /// All nodes in the view.
     pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.heard.keys().copied()
     }
 
-    /// Whether the proposer itself has said that the try is over: it ended it, or it has started again without
-    /// having formed a cluster.
+    /// Whether the proposer's own status shows that the attempt has aborted: it ended the attempt, or
+    /// restarted without forming a cluster.
     pub(super) fn is_over(&self, ballot: &Ballot) -> bool {
         self.latest(ballot.proposer).is_some_and(|status| {
             let incarnation = status.member.incarnation;
@@ -84,11 +86,14 @@ impl View {
         })
     }
 
-    /// The core of `me`: itself, its seeds, their seeds and so on. `None` for a core whose members would form a
-    /// cluster without `me`, since `me` is not among their seeds' seeds: it is for them to propose.
+    /// The core of `me`: itself and its transitive seeds.
+    ///
+    /// Returns `None` if `me` is not a transitive seed of every core node. Those nodes can form a cluster
+    /// without `me`, so one of them must propose.
     ///
     /// # Errors
-    /// What is missing: a seed that cannot be reached, a node that is not heard, one with another replication factor.
+    /// The reason that the core is incomplete: an unreachable seed, an unresponsive node, or a node with a
+    /// different replication factor.
     pub(super) fn core(
         &self,
         now: MonoMicros,
@@ -124,7 +129,7 @@ impl View {
     }
 }
 
-/// All nodes from which `me` is reached over seeds, itself included.
+/// All nodes that have `me` as a transitive seed, and `me` itself.
 fn reach(me: NodeId, named_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
     let mut reached = BTreeSet::from([me]);
     let mut open = vec![me];

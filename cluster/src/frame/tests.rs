@@ -1,4 +1,5 @@
-//! Claims about frames: what is written is read, in any cuts; hostile bytes are refused within bounds.
+//! Framing tests: messages round-trip however the stream is split, and hostile input is rejected in bounded
+//! memory.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -14,7 +15,7 @@ fn buffered_bytes(reassembler: &Reassembler) -> usize {
     reassembler.unfinished().map(<[u8]>::len).sum()
 }
 
-/// Reads everything in `bytes`, handed over in pieces of the given sizes, as a link would.
+/// Decodes all of `bytes`, delivered in pieces of the given sizes as on a real link.
 fn read_all(limits: FrameLimits, bytes: &[u8], cuts: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut reassembler = Reassembler::new(limits);
     let (mut buffer, mut messages, mut at) = (Vec::new(), Vec::new(), 0);
@@ -44,7 +45,7 @@ fn pattern(length: usize) -> Vec<u8> {
     (0u8..251).cycle().take(length).collect()
 }
 
-/// Writes a message, long or short, all of it at once.
+/// Writes a complete message of any size.
 fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
     if !FrameWriter::is_long(payload.len()) {
         return FrameWriter::message(kind, hlc, &[payload], outbox);

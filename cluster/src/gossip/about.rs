@@ -1,4 +1,5 @@
-//! What a node says of itself, and how that is cut into versioned entries.
+//! The state that a node gossips about itself (Cassandra's application state), and its split into versioned
+//! entries.
 
 use gyre_storage::{Hlc, Store, UnixMillis};
 
@@ -10,7 +11,7 @@ use crate::topology::{Endpoint, LABEL_BYTES_MAX, Topology};
 use crate::transition::Progress;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// Kinds of entries. Never reused; a node passes on kinds that it does not know, and always publishes all of these.
+/// Entry kinds. The numbers are never reused. A node always publishes all of these, and relays unknown kinds.
 mod kind {
     pub(super) const IS_STOPPING: u8 = 1;
     pub(super) const CLIENT_ADDR: u8 = 2;
@@ -29,20 +30,22 @@ mod kind {
     pub(super) const PROGRESS: u8 = 15;
 }
 
-/// How it is with a node's store.
+/// The health of a node's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreState {
-    /// It takes rows.
+    /// The store accepts writes.
     #[default]
     Well,
-    /// Its disk is full: it answers for what it has, and takes deletions, but no values. Others stand in for it.
+    /// The disk is full. The store serves reads and accepts deletions, but no values. Fallback replicas take
+    /// those writes.
     Full,
-    /// Its disk has failed it: it can neither store nor answer for what it has. Peers count the node as down at once.
+    /// The disk has failed, and the store serves neither reads nor writes. Peers mark the node down
+    /// immediately.
     Failed,
 }
 
 impl StoreState {
-    /// How it is with `store`.
+    /// The current health of `store`.
     #[must_use]
     pub fn of(store: &Store) -> StoreState {
         match store.poisoned() {
@@ -53,7 +56,7 @@ impl StoreState {
     }
 }
 
-/// Which topology document a node has: enough to see whether two nodes have the same.
+/// A fingerprint of a topology, sufficient to tell whether two nodes have the same one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopologyMark {
     /// The epoch of its [plan](crate::topology::Plan).
@@ -63,52 +66,53 @@ pub struct TopologyMark {
 }
 
 impl TopologyMark {
-    /// The mark of `topology`.
+    /// The fingerprint of `topology`.
     #[must_use]
     pub fn of(topology: &Topology) -> TopologyMark {
         TopologyMark { epoch: topology.plan.epoch, digest: topology.digest() }
     }
 }
 
-/// What a node says of itself.
+/// The state that a node publishes about itself through gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct About {
-    /// It is about to end its process: peers count it as down at once.
+    /// Whether the process is shutting down. Peers mark the node down immediately.
     pub is_stopping: bool,
-    /// How it is with its store.
+    /// The health of its store.
     pub store: StoreState,
-    /// It does not answer for some of what it keeps before it has compared that with other replicas.
+    /// Whether it serves no replica reads for some of its data until anti-entropy has completed.
     pub is_incomplete: bool,
-    /// Where Redis clients dial it.
+    /// The address for Redis clients.
     pub client_addr: Endpoint,
-    /// Where peers dial it.
+    /// The address for peers.
     pub peer_addr: Endpoint,
-    /// What fails together with it.
+    /// Its failure domain.
     pub rack: Option<String>,
     /// Its weight on the ring, in vnodes.
     pub weight: u32,
-    /// The topology document it has. [`Gossip`](super::Gossip) fills it in for its own node.
+    /// The fingerprint of its topology. [`Gossip`](super::Gossip) sets this field for the local node.
     pub topology: TopologyMark,
     /// The version of Gyre it runs.
     pub build: String,
-    /// How much it has to do, in a unit that all nodes share. Spreads at leisure.
+    /// Its load, in a unit common to all nodes. Published lazily.
     pub load: u64,
-    /// Since when the oldest hint that it keeps for another node has been waiting. That there is one spreads at once,
-    /// the time at leisure.
+    /// When the oldest hint that it holds was stored. Whether a hint exists is published immediately, and the
+    /// time lazily.
     pub oldest_hint: Option<UnixMillis>,
-    /// For whom it keeps hints.
+    /// The nodes for which it holds hints.
     pub kept_for: KeptFor,
-    /// It keeps no row for another node of before this clock, hinted or not ([`crate::purge::kept`]); `None` if it does not
-    /// know yet. Spreads at leisure.
+    /// A lower bound on the timestamps of the rows that it holds for other nodes, with or without a hint
+    /// ([`crate::purge::kept`]), or `None` if not known yet. Published lazily.
     pub floor: Option<Hlc>,
-    /// Whom it has seen down for longer than the grace period ([`crate::purge::absence`]); at most [`VOTES_MAX`].
+    /// The members that it has seen down for longer than the grace period ([`crate::purge::absence`]), at
+    /// most [`VOTES_MAX`].
     pub away: Vec<Vote>,
-    /// What it has done for a change of the ring.
+    /// Its progress in the current ring transition.
     pub progress: Progress,
 }
 
 impl About {
-    /// The entries, ascending by kind.
+    /// The encoded entry values, sorted by kind.
     pub(super) fn values(&self) -> [(u8, Vec<u8>); 15] {
         let endpoint = |endpoint: &Endpoint| {
             let mut out = Vec::new();
@@ -167,7 +171,8 @@ impl About {
         ]
     }
 
-    /// Puts the entries together again. `None` while any is missing: nothing of the node has arrived yet.
+    /// Decodes the state from `entries`. Returns `None` if a required entry is missing, which means that the
+    /// node's state has not arrived yet.
     pub(super) fn of(entries: &Entries) -> Option<About> {
         fn read<'a, T>(
             entries: &'a Entries,
@@ -188,7 +193,7 @@ impl About {
             build: read(entries, kind::BUILD, label)?,
             load: read(entries, kind::LOAD, Reader::u64)?,
             oldest_hint: read(entries, kind::OLDEST_HINT, oldest_hint)?,
-            // Unknown to older versions.
+            // Older versions do not publish this entry.
             kept_for: kept_for(entries).unwrap_or_default(),
             floor: read(entries, kind::FLOOR, floor).flatten(),
             away: read(entries, kind::AWAY, votes).unwrap_or_default(),
@@ -197,39 +202,39 @@ impl About {
     }
 }
 
-/// Whether the node says that it is about to end.
+/// Whether the node has announced that it is shutting down.
 pub(super) fn is_stopping(entries: &Entries) -> bool {
     entries.value(kind::IS_STOPPING) == Some(&[1])
 }
 
-/// What the node says of its store; nothing bad as long as nothing is heard.
+/// The node's announced store health, or healthy if none has arrived.
 pub(super) fn store_of(entries: &Entries) -> StoreState {
     entries.value(kind::STORE).and_then(|value| store(&mut Reader::new(value)).ok()).unwrap_or_default()
 }
 
-/// For whom the node says it keeps hints; `None` as long as nothing is heard.
+/// The nodes for which the node holds hints, or `None` if that entry has not arrived.
 pub(super) fn kept_for(entries: &Entries) -> Option<KeptFor> {
     KeptFor::decode(&mut Reader::new(entries.value(kind::KEPT_FOR)?)).ok()
 }
 
-/// Whether a change of such an entry may wait for the next regular publication: it comes often and nobody acts on it.
-/// `old` is the value published last.
+/// Whether a change can wait for the next periodic publication, because it is frequent and triggers no
+/// action. `old` is the last published value.
 pub(super) fn may_wait(kind: u8, old: &[u8], new: &[u8]) -> bool {
     match kind {
         kind::LOAD | kind::FLOOR => true,
-        // That there is a hint is its first byte.
+        // The first byte tells whether there is a hint.
         kind::OLDEST_HINT => old.first() == new.first(),
         kind::PROGRESS => old.get(..PROGRESS_COUNTS_AT) == new.get(..PROGRESS_COUNTS_AT),
         _ => false,
     }
 }
 
-/// Whether a change of such an entry is passed on with every message for a while, ahead of its turn.
+/// Whether a change to this kind of entry is piggybacked on every message for a while, to spread it faster.
 pub(super) fn is_news(kind: u8) -> bool {
     !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::FLOOR | kind::TOPOLOGY)
 }
 
-/// Refuses the value of a known kind that is not what it should be.
+/// Rejects an entry of a known kind whose value is malformed.
 pub(super) fn check(entry: &Entry) -> Result<(), Malformed> {
     let mut reader = Reader::new(&entry.value);
     match entry.kind {
@@ -289,7 +294,8 @@ fn votes(reader: &mut Reader<'_>) -> Result<Vec<Vote>, Malformed> {
     reader.list(VOTES_MAX, |reader| Ok(Vote { member: NodeId(reader.u64()?), incarnation: reader.u64()? }))
 }
 
-/// What others wait for comes before it, and how far it is, in percent.
+/// Offset of the detailed counters in a progress entry. The fields that other nodes wait for, and the
+/// percentage, precede it.
 const PROGRESS_COUNTS_AT: usize = 18;
 
 fn progress(reader: &mut Reader<'_>) -> Result<Progress, Malformed> {

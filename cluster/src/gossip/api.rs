@@ -1,4 +1,4 @@
-//! What goes into gossip, and what comes out.
+//! Inputs and outputs of the gossip state machine.
 
 use super::about::About;
 use super::kept::KeptFor;
@@ -10,18 +10,18 @@ use crate::node::NodeId;
 pub const INTERVAL_MS_MAX: u64 = 60_000;
 /// The shortest gossip interval, in milliseconds.
 pub const INTERVAL_MS_MIN: u64 = 10;
-/// The most peers a round may begin an exchange with, but for one that is down and one seed.
+/// Maximum number of peers contacted per round, not counting one down peer and one seed.
 pub const FAN_OUT_MAX: usize = 16;
 
-/// What an operator may set.
+/// The operator-configurable gossip settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GossipSettings {
-    /// The time between two rounds, in milliseconds; brought between [`INTERVAL_MS_MIN`] and [`INTERVAL_MS_MAX`].
-    /// The same on all nodes.
+    /// Time between rounds, in milliseconds, clamped to [`INTERVAL_MS_MIN`] and [`INTERVAL_MS_MAX`]. Must be
+    /// the same on all nodes.
     pub interval_ms: u64,
-    /// With how many random live peers a round begins an exchange, 1 to [`FAN_OUT_MAX`].
+    /// Number of random live peers contacted per round, from 1 to [`FAN_OUT_MAX`].
     pub fan_out: usize,
-    /// Above which phi a silent peer is down; a silence of 2.3 mean gaps for each unit.
+    /// The phi above which a peer is marked down. Each unit is a silence of 2.3 mean heartbeat intervals.
     pub phi_threshold: f64,
 }
 
@@ -32,7 +32,7 @@ impl Default for GossipSettings {
 }
 
 impl GossipSettings {
-    /// The settings, brought into their bounds.
+    /// The settings, clamped to their valid ranges.
     pub(super) fn bounded(self) -> GossipSettings {
         GossipSettings {
             interval_ms: self.interval_ms.clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX),
@@ -42,33 +42,33 @@ impl GossipSettings {
     }
 }
 
-/// What a node knows when it begins to gossip.
+/// The parameters with which a node starts gossip.
 #[derive(Clone, Debug)]
 pub struct GossipOptions {
     pub id: NodeId,
-    /// Its incarnation: greater with each start of its process.
+    /// The node's incarnation, which increases with each process start.
     pub incarnation: u64,
     pub about: About,
-    /// What the operator has set.
+    /// The operator's settings.
     pub settings: GossipSettings,
-    /// Random bits, which pick peers.
+    /// Random seed for peer selection.
     pub random: u64,
 }
 
-/// Something for the shell to do.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Send this to a peer, or drop it if there is no link.
     Send { to: NodeId, message: GossipMessage },
-    /// The peer counts as up from now on.
+    /// The peer is now up.
     Up { peer: NodeId },
-    /// The peer, up so far, counts as down from now on.
+    /// The peer was up and is now down.
     Down { peer: NodeId, cause: Cause },
-    /// The peer's disk is full from now on, or no longer. It lives all the same.
+    /// The peer's disk has become full, or has free space again. The peer stays up either way.
     Room { peer: NodeId, has_room: bool },
-    /// The peer keeps hints for these nodes from now on.
+    /// The set of nodes for which the peer holds hints has changed.
     Kept { peer: NodeId, kept_for: KeptFor },
-    /// The peer has another topology document and none of a later epoch: send it this node's.
+    /// Send this node's topology to the peer, whose topology differs and does not have a later epoch.
     SendTopology { to: NodeId },
 }
 
@@ -77,37 +77,37 @@ pub enum Effect {
 pub enum Cause {
     /// It has been silent for too long.
     Silence {
-        /// Its phi, above the threshold.
+        /// The peer's phi, which exceeds the threshold.
         phi: f64,
     },
-    /// It says that it is about to stop.
+    /// It has announced that it is shutting down.
     Stopping,
-    /// It says that its store has failed.
+    /// It has announced that its store has failed.
     Failed,
 }
 
-/// Whether a peer lives, as far as this node knows.
+/// This node's view of whether a peer is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// Nothing has shown yet, since this node began, that the peer lives. Counts as down.
+    /// There has been no evidence of the peer since this node started. Counts as down.
     Unknown,
-    /// It is heard.
+    /// Its heartbeats are arriving.
     Up,
-    /// It was up, and is silent or has said that it stops.
+    /// It was up, but has gone silent or announced its shutdown.
     Down,
 }
 
-/// What this node knows of a peer.
+/// This node's view of a peer.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerView {
     pub id: NodeId,
     pub liveness: Liveness,
-    /// How suspicious its silence is; `None` before its first heartbeat.
+    /// The phi accrual suspicion level, or `None` before the first heartbeat.
     pub phi: Option<f64>,
-    /// Its last heartbeat; the default before the first.
+    /// Its last heartbeat, or the default value before the first.
     pub heartbeat: Heartbeat,
-    /// The greatest version of its entries that has arrived.
+    /// The highest version received of its entries.
     pub version: u64,
-    /// What it says of itself; `None` until that has arrived.
+    /// Its published state, or `None` until that has arrived.
     pub about: Option<About>,
 }

@@ -1,29 +1,30 @@
-//! Versioned entries: the facts of one node as others keep them.
+//! Versioned gossip entries: one node's state as other nodes store it.
 //!
-//! Only the node itself makes versions: it counts its changes within an incarnation, and each entry carries the number
-//! of the change that made it. So "all up to version v" names exactly what someone has, and what they lack is every
-//! entry of a greater version (scuttlebutt reconciliation: van Renesse, Dumitriu, Gough, Thomas, "Efficient
-//! Reconciliation and Flow Control for Anti-Entropy Protocols", LADIS 2008).
+//! Only the owning node assigns versions. It numbers its updates within an incarnation, and each entry
+//! carries the number of the update that wrote it. A single version therefore describes exactly which entries
+//! a peer has, and the peer lacks every entry with a higher one. This is Scuttlebutt reconciliation (van
+//! Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy
+//! Protocols", LADIS 2008).
 
 use std::sync::Arc;
 
 use super::about;
 use crate::wire::{Malformed, Reader, put_varint, varint_bytes};
 
-/// The most entries of one node, those included that a newer version of Gyre may add.
+/// Maximum number of entries per node, including kinds that newer versions of Gyre may add.
 pub const ENTRIES_MAX: usize = 32;
-/// The most bytes of an entry's value.
+/// Maximum size of an entry's value.
 pub const ENTRY_BYTES_MAX: usize = 512;
-/// The most bytes of all values of one node, so that they fit into one message.
+/// Maximum total size of one node's values, so that they fit in one message.
 pub const NODE_BYTES_MAX: usize = 2_048;
 
-/// One fact.
+/// One versioned item of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub kind: u8,
-    /// The change that made it; counts from 1.
+    /// The number of the update that wrote this entry, starting at 1.
     pub version: u64,
-    /// The fact, encoded by its kind; at most [`ENTRY_BYTES_MAX`] bytes.
+    /// The value, in the encoding of its kind. At most [`ENTRY_BYTES_MAX`] bytes.
     pub value: Box<[u8]>,
 }
 
@@ -39,7 +40,7 @@ impl Entry {
         1 + varint_bytes(self.version) + varint_bytes(self.value.len() as u64) + self.value.len()
     }
 
-    /// Reads an entry; the value of a known kind is checked, that of an unknown one is taken as it is.
+    /// Decodes an entry. The value is validated if the kind is known, and accepted as is otherwise.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Entry, Malformed> {
         let (kind, version) = (reader.u8()?, reader.varint()?);
         let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
@@ -54,22 +55,22 @@ impl Entry {
 
 /// The entries of one node within one incarnation.
 ///
-/// Merging keeps the greater version of each kind: it commutes, associates and is idempotent.
+/// Merging keeps the higher version of each kind, so it is commutative, associative and idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entries {
-    /// The greatest version; 0 without entries.
+    /// The highest version, or 0 if there are no entries.
     version: u64,
-    /// Ascending by kind. Shared with the messages that carry all of it.
+    /// Sorted by kind. Shared with messages that carry the whole list.
     list: Arc<[Entry]>,
 }
 
 impl Entries {
-    /// The greatest version; 0 without entries.
+    /// The highest version, or 0 if there are no entries.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// All entries, ascending by kind.
+    /// All entries, sorted by kind.
     pub fn list(&self) -> &[Entry] {
         &self.list
     }
@@ -78,7 +79,7 @@ impl Entries {
         self.list.iter().find(|entry| entry.kind == kind).map(|entry| &*entry.value)
     }
 
-    /// The entries of a version greater than `after`, ascending by kind.
+    /// The entries with a version above `after`, sorted by kind.
     pub fn newer_than(&self, after: u64) -> Arc<[Entry]> {
         if after == 0 {
             return Arc::clone(&self.list);
@@ -86,21 +87,21 @@ impl Entries {
         self.list.iter().filter(|entry| entry.version > after).cloned().collect()
     }
 
-    /// The node's own change: a new version with these values.
+    /// Publishes `values` under a new version. Only for the local node's own entries.
     pub(super) fn publish(&mut self, values: Vec<(u8, Vec<u8>)>) {
         let version = self.version + 1;
         let entries = values.into_iter().map(|(kind, value)| Entry { kind, version, value: value.into() });
         self.merge(&entries.collect());
     }
 
-    /// Takes over entries, ascending by kind, of a greater version. Answers whether any changed that is news. Nothing
-    /// happens if there would be too much of them.
+    /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an entry
+    /// changed that should be piggybacked. Does nothing if the result would exceed the size limits.
     pub(super) fn merge(&mut self, entries: &Arc<[Entry]>) -> bool {
         if self.list.is_empty() && is_bounded(entries) {
             self.replace(Arc::clone(entries));
             return entries.iter().any(|entry| about::is_news(entry.kind));
         }
-        // What has come by another way already is the rule when much is new.
+        // During a burst of updates, most entries have already arrived through another peer.
         if entries.iter().all(|entry| self.list.contains(entry)) {
             return false;
         }
@@ -114,7 +115,8 @@ impl Entries {
                 }
                 Ok(at) => {
                     let Some(known) = merged.get_mut(at) else { continue };
-                    // Equal versions are equal, unless a node lied; then all agree on the greater value.
+                    // Equal versions have equal values unless a node misbehaves. The greater value then wins
+                    // everywhere.
                     if (entry.version, &entry.value) > (known.version, &known.value) {
                         is_news |= about::is_news(entry.kind);
                         *known = entry.clone();
@@ -135,7 +137,7 @@ impl Entries {
     }
 }
 
-/// Whether one node may have these entries.
+/// Whether `entries` are within the per-node limits.
 pub(super) fn is_bounded(entries: &[Entry]) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
     entries.len() <= ENTRIES_MAX && bytes <= NODE_BYTES_MAX

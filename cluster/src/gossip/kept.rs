@@ -1,24 +1,24 @@
-//! For whom a node keeps hints, in its own words.
+//! The gossip entry that lists the targets of a node's hints.
 
 use super::entry::ENTRY_BYTES_MAX;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count};
 
-/// The most nodes that are named.
+/// Maximum number of targets listed.
 const NAMED_MAX: usize = 16;
 const _: () = assert!(2 + 8 * NAMED_MAX < ENTRY_BYTES_MAX, "all of it is one entry");
 
-/// The nodes that somebody keeps hints for.
+/// The nodes for which a hint holder has hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeptFor {
-    /// Ascending.
+    /// In ascending order.
     named: Vec<NodeId>,
-    /// There are more than can be named: it may be anybody.
+    /// Whether the list was truncated, in which case any node may be a target.
     are_more: bool,
 }
 
 impl KeptFor {
-    /// Hints are kept for `targets`, which ascend.
+    /// Creates the set from `targets`, which must be in ascending order.
     #[must_use]
     pub fn of(targets: impl Iterator<Item = NodeId>) -> KeptFor {
         let mut named: Vec<NodeId> = targets.take(NAMED_MAX + 1).collect();
@@ -27,13 +27,13 @@ impl KeptFor {
         KeptFor { named, are_more }
     }
 
-    /// Whether some may be kept for `node`.
+    /// Whether there may be hints for `node`.
     #[must_use]
     pub fn may_include(&self, node: NodeId) -> bool {
         self.are_more || self.named.contains(&node)
     }
 
-    /// Whether none is kept.
+    /// Whether there are no hints.
     #[must_use]
     pub fn is_nobody(&self) -> bool {
         self.named.is_empty()

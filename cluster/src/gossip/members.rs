@@ -1,4 +1,4 @@
-//! All members, this node among them, ascending by id.
+//! Gossip's member list, which includes this node and is sorted by ID.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::peer::Peer;
 use crate::node::NodeId;
 use crate::topology::Topology;
 
-/// The members that gossip is about.
+/// The members whose state is gossiped.
 ///
-/// One sorted list: messages carry ascending runs of members, so that most are found next to the one before, and a
-/// round that looks at all of 10,000 walks through memory in order.
+/// A sorted vector suits both access patterns. Messages carry ascending runs of members, so most lookups hit
+/// the next element, and a round that scans 10,000 members reads memory sequentially.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     /// Never empty: this node is always in it.
@@ -18,7 +18,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// This node alone.
+    /// Creates a list that contains only this node.
     pub(super) fn new(own: Peer) -> Members {
         Members { list: vec![own], own: 0 }
     }
@@ -27,7 +27,7 @@ impl Members {
         self.list.len()
     }
 
-    /// This node's own place.
+    /// This node's index in the list.
     pub(super) fn own_at(&self) -> usize {
         self.own
     }
@@ -48,7 +48,7 @@ impl Members {
         self.list.get_mut(at)
     }
 
-    /// Where `id` is; `hint` is looked at first.
+    /// The index of `id`. The index `hint` is tried first.
     pub(super) fn find(&self, hint: usize, id: NodeId) -> Option<usize> {
         if self.list.get(hint).is_some_and(|peer| peer.id == id) {
             return Some(hint);
@@ -64,7 +64,7 @@ impl Members {
         self.list.iter_mut()
     }
 
-    /// Keeps who belongs to `topology` and takes up who is new there. This node stays, whatever it says.
+    /// Adds and removes members to match `topology`. This node is always kept.
     pub(super) fn follow(&mut self, topology: &Topology) {
         let own = self.own().id;
         let mut ids: BTreeSet<NodeId> = topology.present().map(|member| member.id).chain([own]).collect();

@@ -1,4 +1,4 @@
-//! The messages of gossip and their bytes.
+//! Gossip messages and their encoding.
 //!
 //! ```text
 //! step: u8 = 1 SYN | 2 ACK | 3 ACK2
@@ -7,10 +7,10 @@
 //! deltas: u16 × { id | incarnation, after: varint
 //!                 | entries: u8 × { kind: u8 | version: varint | length: varint | value } }
 //! ```
-//! A varint is in LEB128. An id is the varint of its difference (modulo 2^64) to the id before it in the same message,
-//! the first to 0: in a large cluster, whose members come in ascending runs, that is one or two bytes less. Fixed
-//! integers are little-endian. The values of entries are those of the [topology](crate::topology)'s members: an address,
-//! an option of text, and so on.
+//! Varints are LEB128, and fixed-width integers are little-endian. IDs are delta-encoded: each is the varint
+//! of its difference (modulo 2^64) from the previous ID in the message, starting from 0. In a large cluster,
+//! whose members appear in ascending runs, this saves one or two bytes per ID. Entry values (addresses,
+//! optional strings and so on) are encoded as in the [topology](crate::topology).
 
 use std::sync::Arc;
 
@@ -20,38 +20,39 @@ use super::peer::{Heartbeat, Peer};
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_varint, varint_bytes};
 
-/// The most bytes of a message, whatever the membership. A digest takes 13 to 15 in a large cluster, so about 2,300
-/// members fit into a SYN.
+/// Maximum size of a message, regardless of the cluster size. A digest takes 13 to 15 bytes in a large
+/// cluster, so about 2,300 members fit in a SYN.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1_024;
-/// How many of them the digests of an ACK take at most, so that there is room for entries.
+/// Maximum size of the digests in an ACK, which leaves space for entries.
 const ACK_DIGESTS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4 * 3;
-/// Leg, topology and the two counts.
+/// Maximum header size: the step, the topology fingerprint and the two counts.
 const HEAD_BYTES_MAX: usize = 1 + 10 + 8 + 2 + 2;
-/// The fewest bytes of a digest: no message has more of them than fit.
+/// Minimum size of a digest, which bounds the number of digests in a message.
 const DIGEST_BYTES_MIN: usize = 4;
-/// About as many digests as fit into a message of a large cluster.
+/// Approximate number of digests that fit in a message in a large cluster.
 const DIGESTS_LIKELY_MAX: usize = 2_600;
-/// The most bytes of a digest.
+/// Maximum size of a digest.
 pub(super) const DIGEST_BYTES_MAX: usize = 40;
 
-/// Where in an exchange a message stands.
+/// The step of the three-way gossip exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leg {
-    /// "This is how much I know": begins an exchange.
+    /// Starts an exchange with the sender's digests.
     Syn,
-    /// The answer: what the other lacks, and how much the answerer knows where the other knows more.
+    /// The reply: the entries that the initiator lacks, and digests for members on which the initiator is
+    /// ahead.
     Ack,
-    /// The answer to that: what the answerer lacked.
+    /// The final step: the entries that the responder lacks.
     Ack2,
 }
 
-/// How much the sender knows of one member.
+/// A summary of the sender's knowledge of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest {
     pub id: NodeId,
-    /// Its last heartbeat. The default if the sender has never heard of it.
+    /// The member's last heartbeat, or the default value if the sender has received none.
     pub heartbeat: Heartbeat,
-    /// The greatest version of its entries, all lower ones included; 0 for none.
+    /// The version up to which the sender has all of the member's entries, or 0 for none.
     pub version: u64,
 }
 
@@ -59,28 +60,28 @@ pub struct Digest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
     pub id: NodeId,
-    /// Its incarnation that made them.
+    /// The incarnation that published the entries.
     pub incarnation: u64,
-    /// These are all its entries of a greater version, as far as the sender knows.
+    /// The delta contains all entries above this version that the sender has.
     pub after: u64,
-    /// The entries, ascending by kind.
+    /// The entries, sorted by kind.
     pub entries: Arc<[Entry]>,
 }
 
-/// A step of an exchange between two nodes.
+/// One message of a gossip exchange between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipMessage {
     pub step: Leg,
-    /// Which topology document the sender has.
+    /// The fingerprint of the sender's topology.
     pub topology: TopologyMark,
-    /// What the sender knows of members; of itself first.
+    /// The sender's digests, starting with its own.
     pub digests: Vec<Digest>,
-    /// What the receiver lacks.
+    /// The entries that the receiver lacks.
     pub deltas: Vec<Delta>,
 }
 
 impl GossipMessage {
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.step {
             Leg::Syn => 1,
@@ -127,10 +128,10 @@ impl GossipMessage {
         bytes
     }
 
-    /// Reads a message, all of `bytes`.
+    /// Decodes a message that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`]; also for more than [`MESSAGE_BYTES_MAX`] bytes.
+    /// [`Malformed`] if the encoding is invalid or exceeds [`MESSAGE_BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<GossipMessage, Malformed> {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(Malformed);
@@ -173,28 +174,28 @@ impl GossipMessage {
     }
 }
 
-/// A message in the making, which takes no more than fits.
+/// Builds a message within the size limit.
 pub(super) struct Draft {
     message: GossipMessage,
-    /// How many bytes are left.
+    /// Remaining capacity, in bytes.
     room: usize,
     previous: NodeId,
 }
 
 impl Draft {
-    /// A message that will have about so many digests, or as many as fit.
+    /// Creates a builder with space reserved for `digests` digests, or for as many as can fit.
     pub(super) fn new(step: Leg, topology: TopologyMark, digests: usize) -> Draft {
         let digests = Vec::with_capacity(digests.min(DIGESTS_LIKELY_MAX));
         let message = GossipMessage { step, topology, digests, deltas: Vec::new() };
         Draft { message, room: MESSAGE_BYTES_MAX - HEAD_BYTES_MAX, previous: NodeId(0) }
     }
 
-    /// How many bytes are left.
+    /// Remaining capacity, in bytes.
     pub(super) fn room(&self) -> usize {
         self.room
     }
 
-    /// Adds a digest. Answers whether it fitted.
+    /// Adds a digest if it fits, and returns whether it did.
     pub(super) fn digest(&mut self, digest: Digest) -> bool {
         let bytes = digest_bytes(&digest, self.previous);
         let kept = if self.message.step == Leg::Syn { 0 } else { MESSAGE_BYTES_MAX - ACK_DIGESTS_BYTES_MAX };
@@ -207,7 +208,7 @@ impl Draft {
         true
     }
 
-    /// Adds all entries of `peer` after version `after`. Answers whether they fitted.
+    /// Adds all entries of `peer` above version `after` if they fit, and returns whether they did.
     pub(super) fn delta(&mut self, peer: &Peer, after: u64) -> bool {
         let entries = peer.entries.newer_than(after);
         let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after, entries };
@@ -244,7 +245,7 @@ fn digest_bytes(digest: &Digest, previous: NodeId) -> usize {
         + varint_bytes(digest.version)
 }
 
-/// What a delta takes besides its entries.
+/// The size of a delta, excluding its entries.
 fn delta_head_bytes(delta: &Delta, previous: NodeId) -> usize {
     id_bytes(delta.id, previous) + varint_bytes(delta.incarnation) + varint_bytes(delta.after) + 1
 }

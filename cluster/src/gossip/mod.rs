@@ -1,32 +1,39 @@
-//! Gossip: how every node comes to know, without a leader, who lives and what each says of itself.
+//! Gossip: leaderless dissemination of each node's liveness and published state.
 //!
-//! Once in an interval each node counts its heartbeat up and begins an exchange with three random live peers, with one
-//! that is down by a probability that grows with their number (so that a partition that heals is found), and now and
-//! then with a seed. An exchange has three steps, of which the last is rarely needed:
+//! Once per interval, each node increments its heartbeat and starts an exchange with three random live peers.
+//! It also contacts a down peer, with a probability that grows with the number of down peers (to discover a
+//! healed partition), and occasionally a seed. An exchange has three steps, of which the last is rarely
+//! needed:
 //!
-//! 1. SYN: how much the sender knows of members, as [`Digest`]s. The heartbeats in them are taken over at once.
-//! 2. ACK: later heartbeats and the entries that the sender lacks; and how much the answerer knows of those members of
-//!    whom the sender knows more.
-//! 3. ACK2: the entries that the answerer lacked.
+//! 1. SYN: the initiator's [`Digest`]s of the members. The responder applies their heartbeats immediately.
+//! 2. ACK: the newer heartbeats and the entries that the initiator lacks, plus the responder's digests of the
+//!    members on which the initiator is ahead.
+//! 3. ACK2: the entries that the responder lacks.
 //!
-//! This is scuttlebutt reconciliation (van Renesse et al., LADIS 2008) with the steps of Cassandra's `Gossiper`. The
-//! difference to both: a heartbeat is no versioned entry. In a quiet cluster heartbeats are all that changes, and nearly
-//! all change between two exchanges, so digests that carry them say everything in one step instead of two.
+//! This is Scuttlebutt reconciliation (van Renesse et al., LADIS 2008) with the steps of Cassandra's
+//! `Gossiper`. Unlike in either, a heartbeat is part of the digest instead of a versioned entry. In a quiet
+//! cluster only heartbeats change, and nearly all of them change between two exchanges, so this transfers
+//! them in one step instead of two.
 //!
 //! # Large clusters
-//! A message is at most [`MESSAGE_BYTES_MAX`] long. If not all members fit, each SYN takes the next page of them, round
-//! and round: an exchange then settles a part of the membership, and a member's heartbeat travels in that share of the
-//! exchanges. What is *news* (a changed status, address, rack, weight or build, or a restart) does not wait for its
-//! page: for [`NEWS_ROUNDS`] rounds after a node has learned of it, the member is in each of the node's SYNs.
+//! A message is at most [`MESSAGE_BYTES_MAX`] long. If the members do not all fit, successive SYNs carry
+//! successive pages of the member list, round-robin. Each exchange then reconciles part of the membership,
+//! and a member's heartbeat travels in the corresponding fraction of exchanges.
 //!
-//! # Who is up
-//! Each node judges for itself, by the arrival of heartbeats ([`phi`]). Nothing about others' judgement is gossiped. A
-//! member is up at its first new heartbeat that comes from itself, or at the second through others: see
-//! `Peer::beat`. When this process was paused, nobody is judged for a while, and silence counts from its end.
+//! Important updates (a changed status, address, rack, weight or build, or a restart) do not wait for their
+//! page. For [`NEWS_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on every
+//! SYN.
 //!
-//! # The topology document
-//! It decides who is gossiped with and about; members that it does not name are ignored. Every message carries its
-//! sender's epoch and digest, and [`Effect::SendTopology`] asks the shell to send the document where they differ.
+//! # Failure detection
+//! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and verdicts are not
+//! gossiped. A member is marked up on the first new heartbeat received from it directly, or on the second one
+//! relayed by other nodes: see `Peer::beat`. After a local process pause, failure detection is suspended for
+//! a while, and silence is measured from the end of the pause.
+//!
+//! # The topology
+//! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
+//! ignored. Every message carries the epoch and digest of the sender's topology. If they differ from the
+//! receiver's, [`Effect::SendTopology`] asks the caller to send the topology itself.
 
 mod about;
 mod api;
@@ -55,49 +62,50 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Topology;
 
-/// A tick that comes so many intervals after the one before shows that this process was paused, and for as long after
-/// it nobody is judged: 5 s by default, as in Cassandra.
+/// A gap of more than this many intervals between ticks indicates a local process pause. Failure detection is
+/// then suspended for the same length of time: 5 s by default, as in Cassandra.
 pub const PAUSE_INTERVALS: u64 = 5;
-/// How often entries that nobody acts on (load, the age of the oldest hint) are published, in intervals.
+/// Publication period, in intervals, of lazily published entries such as the load and the age of the oldest
+/// hint.
 pub const LEISURE_INTERVALS: u64 = 60;
-/// For how many rounds news is passed on ahead of its turn.
+/// Number of rounds for which an important update is piggybacked on every SYN.
 pub const NEWS_ROUNDS: u64 = 20;
-/// About how many members news is kept at a time; of more, the oldest wait for their page.
+/// Maximum number of members with piggybacked updates. Beyond that, the oldest updates wait for their page.
 pub const NEWS_MAX: usize = 256;
-/// How many peers are told at once that this node serves nobody any more.
+/// Maximum number of peers that [`Gossip::announce`] notifies directly.
 pub const TOLD_MAX: usize = 256;
-/// To how many peers the topology document is sent in a round, at most.
+/// Maximum number of peers that are sent the topology in one round.
 pub const TOPOLOGIES_PER_ROUND_MAX: usize = 3;
 
-/// The gossip of one node.
+/// The gossip state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Gossip {
     settings: GossipSettings,
     random: fastrand::Rng,
     members: Members,
-    /// What the own entries are to say.
+    /// The state that this node is to publish.
     about: About,
-    /// When the own entries that may wait were published last.
+    /// When the lazily published entries were last published.
     published_at: MonoMicros,
     topology: TopologyMark,
-    /// The seeds that have answered.
+    /// The seeds that have been resolved to node IDs.
     seeds: Vec<NodeId>,
     /// When the next round is due.
     due_at: MonoMicros,
     ticked_at: MonoMicros,
-    /// When this process came back from its last pause.
+    /// When this process resumed from its last pause.
     resumed_at: MonoMicros,
-    /// Where the next page of members begins.
+    /// Index of the first member of the next page.
     page_at: usize,
-    /// Of whom there is news, and since which round.
+    /// The members with piggybacked updates, each with the round in which the update arrived.
     news: VecDeque<(NodeId, u64)>,
-    /// Who was sent the topology document in this round.
+    /// The peers that were sent the topology in this round.
     sent_topology: Vec<NodeId>,
 }
 
 impl Gossip {
-    /// The gossip of a node that starts, or begins to belong to the cluster of `topology`, at `now`. The first round is
-    /// due at once.
+    /// Starts gossip at `now`, when a node starts or joins the cluster of `topology`. The first round is due
+    /// immediately.
     pub fn new(options: GossipOptions, topology: &Topology, now: MonoMicros) -> Gossip {
         let mut own = Peer::unheard(options.id);
         own.heartbeat.incarnation = options.incarnation;
@@ -121,27 +129,27 @@ impl Gossip {
         gossip
     }
 
-    /// The document has changed: gossips from now on with and about the members that `topology` names, except those that
-    /// left. What was known of the others is forgotten, without an [`Effect::Down`].
+    /// Switches to the members of `topology`, excluding those that have left. The state of all other nodes is
+    /// dropped without an [`Effect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
         self.topology = TopologyMark::of(topology);
         self.members.follow(topology);
         self.publish(now);
     }
 
-    /// The nodes that answer at the seeds' addresses, as far as known.
+    /// Sets the nodes that the seed addresses are known to resolve to.
     pub fn set_seeds(&mut self, seeds: impl IntoIterator<Item = NodeId>) {
         let own = self.members.own().id;
         self.seeds = seeds.into_iter().filter(|seed| *seed != own).collect();
     }
 
-    /// What the operator has set, if it has changed.
+    /// Applies changed operator settings.
     pub fn set_settings(&mut self, settings: GossipSettings) {
         self.settings = settings.bounded();
     }
 
-    /// This node is a later incarnation from now on, since peers know one of it that this process was not. Does nothing if it is
-    /// that already.
+    /// Raises this node's incarnation, because peers know of an incarnation that belonged to another process.
+    /// Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         let own = &mut self.members.own_mut().heartbeat;
         if incarnation > own.incarnation {
@@ -149,15 +157,19 @@ impl Gossip {
         }
     }
 
-    /// What this node says of itself from now on. Load and the age of the oldest hint are published at leisure, every
-    /// [`LEISURE_INTERVALS`]; all else at once. [`About::topology`] does not matter.
+    /// Updates this node's published state. [`About::topology`] is ignored.
+    ///
+    /// The load and the age of the oldest hint are published lazily, every [`LEISURE_INTERVALS`]. Other
+    /// changes are published immediately.
     pub fn set_about(&mut self, now: MonoMicros, about: About) {
         self.about = about;
         self.publish(now);
     }
 
-    /// As [`Gossip::set_about`], and tells up to [`TOLD_MAX`] live peers at once instead of with the next rounds: for what
-    /// they should act on, that this node stops, that its store has failed or for whom it keeps hints. They pass it on as news.
+    /// Like [`Gossip::set_about`], but also pushes the state to up to [`TOLD_MAX`] live peers without waiting
+    /// for a round. They piggyback it on their own messages.
+    ///
+    /// Use it for changes that peers must act on: shutdown, store failure, or a change of hint targets.
     pub fn announce(&mut self, now: MonoMicros, about: About, effects: &mut Vec<Effect>) {
         self.set_about(now, about);
         let own = self.members.own().id;
@@ -176,7 +188,7 @@ impl Gossip {
         self.due_at
     }
 
-    /// Time has passed. To be called at [`Gossip::due_at`], or about as often as an interval or more often.
+    /// Runs a round if one is due. Call at [`Gossip::due_at`], or at least about once per interval.
     pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         self.notice_pause(now);
         self.ticked_at = self.ticked_at.max(now);
@@ -194,7 +206,7 @@ impl Gossip {
         }
     }
 
-    /// A message of `from` has arrived.
+    /// Handles a message from `from`.
     pub fn receive(
         &mut self,
         now: MonoMicros,
@@ -216,14 +228,15 @@ impl Gossip {
         }
     }
 
-    /// Direct evidence that `peer` lives, such as a frame from it. Ends its silence, and does not bring it up.
+    /// Records direct evidence that `peer` is alive, such as a frame from it. Resets its phi, but does not
+    /// mark it up.
     pub fn heard_from(&mut self, peer: NodeId, now: MonoMicros) {
         if let Some(peer) = self.members.find(0, peer).and_then(|at| self.members.get_mut(at)) {
             peer.evidence(now);
         }
     }
 
-    /// Whether `peer` lives; `Unknown` for no member. This node itself is always up.
+    /// The liveness of `peer`, or `Unknown` for a non-member. This node is always up.
     pub fn liveness(&self, peer: NodeId) -> Liveness {
         match self.members.find(0, peer) {
             Some(at) if at == self.members.own_at() => Liveness::Up,
@@ -232,19 +245,21 @@ impl Gossip {
         }
     }
 
-    /// How suspicious the silence of `peer` is at `now`: 0 is just heard, rising without bound. `None` before its first
-    /// heartbeat, and for no member.
+    /// The phi accrual suspicion level of `peer` at `now`: 0 just after a sign of life, then rising without
+    /// bound.
+    ///
+    /// Returns `None` before the first heartbeat, and for a non-member.
     pub fn phi(&self, peer: NodeId, now: MonoMicros) -> Option<f64> {
         self.members.get(self.members.find(0, peer)?)?.phi(self.moment(now), &self.settings)
     }
 
-    /// What is known of `peer`; of this node itself, what it publishes.
+    /// This node's view of `peer`. For this node itself, the state that it publishes.
     pub fn peer(&self, peer: NodeId, now: MonoMicros) -> Option<PeerView> {
         let peer = self.members.get(self.members.find(0, peer)?)?;
         Some(peer.view(self.moment(now), &self.settings))
     }
 
-    /// What is known of all members but this node, ascending by id.
+    /// This node's view of all other members, sorted by ID.
     pub fn peers(&self, now: MonoMicros) -> impl Iterator<Item = PeerView> {
         let (at, own) = (self.moment(now), self.members.own().id);
         self.members.iter().filter(move |peer| peer.id != own).map(move |peer| peer.view(at, &self.settings))
@@ -264,7 +279,7 @@ impl Gossip {
         }
     }
 
-    /// Brings the own entries up to what they are to say.
+    /// Publishes the changes to this node's state that are due.
     fn publish(&mut self, now: MonoMicros) {
         self.about.topology = self.topology;
         let is_due = now.micros_since(self.published_at) >= self.intervals(LEISURE_INTERVALS);
@@ -283,7 +298,7 @@ impl Gossip {
         }
     }
 
-    /// Judges everyone's silence.
+    /// Runs the failure detector on every peer.
     fn judge(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let (at, settings) = (self.moment(now), self.settings);
         if now.micros_since(self.resumed_at) < self.intervals(PAUSE_INTERVALS) {
@@ -296,7 +311,7 @@ impl Gossip {
         }
     }
 
-    /// With whom this round begins an exchange.
+    /// Selects the peers to contact in this round.
     fn targets(&mut self) -> Vec<NodeId> {
         let own = self.members.own().id;
         let (mut live, mut down) = (Vec::new(), Vec::new());
@@ -304,7 +319,8 @@ impl Gossip {
             if peer.liveness == Liveness::Up { &mut live } else { &mut down }.push(peer.id);
         }
         let mut targets = self.random.choose_multiple(live.iter().copied(), self.settings.fan_out);
-        // Some that are down stand in where too few live: so a node that has just started finds the others.
+        // If too few peers are up, down peers make up the fan-out. This is how a node that has just started
+        // finds the others.
         let missing = self.settings.fan_out - targets.len();
         let is_one_wanted = self.random.usize(..=live.len()) < down.len();
         let others = live.len() + down.len();
@@ -316,7 +332,8 @@ impl Gossip {
         targets
     }
 
-    /// How much this node knows: of itself, of those of whom there is news, and of the next page of members.
+    /// Builds a SYN with the digests of this node, the members with piggybacked updates, and the next page of
+    /// members.
     fn syn(&mut self) -> GossipMessage {
         let mut draft = Draft::new(Leg::Syn, self.topology, self.members.len());
         let (members, own) = (&self.members, self.members.own_at());
@@ -342,7 +359,7 @@ impl Gossip {
         draft.finish()
     }
 
-    /// Lets the shell send the document where the other's is another and not ahead.
+    /// Requests that the topology be sent to `from` if its topology differs and is not ahead.
     fn compare_topologies(&mut self, from: NodeId, theirs: TopologyMark, effects: &mut Vec<Effect>) {
         let is_wanted = theirs != self.topology && theirs.epoch <= self.topology.epoch;
         let may_send = self.sent_topology.len() < TOPOLOGIES_PER_ROUND_MAX;
@@ -352,7 +369,7 @@ impl Gossip {
         }
     }
 
-    /// Takes over the heartbeats of a message and finds what the sender and this node know differently.
+    /// Applies the heartbeats in `message`, and compares its digests with the local state.
     fn compare(
         &mut self,
         now: MonoMicros,
@@ -377,7 +394,7 @@ impl Gossip {
                 let after = if ours.0 == theirs.0 { digest.version } else { 0 };
                 differences.lacking.push((at, after));
             }
-            // Of itself a node tells in any case.
+            // A reply always includes this node's own digest.
             if at != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
                 differences.telling.push(at);
             }
@@ -397,10 +414,10 @@ impl Gossip {
         draft.digest(self.members.own().digest());
         if step == Leg::Syn {
             let telling = differences.telling.iter().filter_map(|&at| self.members.get(at));
-            // One that does not fit is told another time.
+            // Digests that do not fit are left for a later exchange.
             let _ = telling.map(Peer::digest).all(|digest| draft.digest(digest));
         }
-        // What has changed comes before what the other has never heard of.
+        // Incremental updates take priority over the full state of members that the peer does not know.
         differences.lacking.sort_by_key(|&(_, after)| after == 0);
         for (at, after) in differences.lacking {
             if !self.members.get(at).is_some_and(|peer| draft.delta(peer, after)) {
@@ -439,12 +456,12 @@ impl Gossip {
     }
 }
 
-/// Where two nodes' knowledge differs, by place in the list of members.
+/// The differences between a peer's digests and the local state, by index in the member list.
 #[derive(Default)]
 struct Differences {
-    /// Of whom the other lacks entries, and after which version.
+    /// The members whose entries the peer lacks, each with the version that the peer has.
     lacking: Vec<(usize, u64)>,
-    /// Of whom the other should hear how much this node knows.
+    /// The members whose local digest should be sent to the peer.
     telling: Vec<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! One member as this node sees it: its heartbeat, its entries, and whether it lives.
+//! The local view of one member: its heartbeat, entries and liveness.
 
 use super::about::{self, About, StoreState};
 use super::api::{Cause, GossipSettings, Liveness, PeerView};
@@ -9,41 +9,41 @@ use super::phi::Arrivals;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// A sign of life, made by the node itself once a round. Later ones are greater.
+/// A heartbeat, which its node advances once per round. Later heartbeats compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Heartbeat {
     pub incarnation: u64,
-    /// Counts the rounds of that incarnation.
+    /// The number of rounds in that incarnation.
     pub counter: u64,
 }
 
-/// Time as the judgement of peers needs it.
+/// The time inputs of the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     pub(super) now: MonoMicros,
-    /// When this process came back from its last pause, or started.
+    /// When this process started, or resumed from its last pause.
     pub(super) resumed_at: MonoMicros,
 }
 
-/// A member.
+/// The gossip state of one member.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    /// The default until anything is heard.
+    /// The default value until a heartbeat has arrived.
     pub(super) heartbeat: Heartbeat,
-    /// Of the heartbeat's incarnation.
+    /// The entries of the heartbeat's incarnation.
     pub(super) entries: Entries,
     arrivals: Arrivals,
     pub(super) liveness: Liveness,
     is_full: bool,
-    /// For whom it keeps hints.
+    /// The nodes for which the member holds hints.
     kept_for: KeptFor,
-    /// It is not up, and one newer heartbeat has arrived through others: the next brings it up.
+    /// Whether the member is not up but one newer heartbeat has been relayed. The next one marks it up.
     is_stirring: bool,
 }
 
 impl Peer {
-    /// A member of which nothing is known.
+    /// Creates a member of which nothing is known yet.
     pub(super) fn unheard(id: NodeId) -> Peer {
         Peer {
             id,
@@ -61,16 +61,17 @@ impl Peer {
         Digest { id: self.id, heartbeat: self.heartbeat, version: self.entries.version() }
     }
 
-    /// How far its entries are known.
+    /// The incarnation and version up to which its entries are known.
     pub(super) fn progress(&self) -> (u64, u64) {
         (self.heartbeat.incarnation, self.entries.version())
     }
 
-    /// Takes a heartbeat in that came from the member itself (`is_direct`) or through others. Answers whether that
-    /// brings it up.
+    /// Records a heartbeat, received from the member itself (`is_direct`) or relayed. Returns whether it
+    /// marked the member up.
     ///
-    /// A heartbeat through others is news to this node, but may be old: the last of a member that died while this node
-    /// was down or cut off. So it takes a second one to bring a member up that is not.
+    /// A relayed heartbeat that is new to this node may still be old: it may be the last one of a member that
+    /// died while this node was down or partitioned. It therefore takes two relayed heartbeats to mark a
+    /// member up.
     pub(super) fn beat(
         &mut self,
         at: Moment,
@@ -85,7 +86,7 @@ impl Peer {
             self.entries = Entries::default();
             self.arrivals = Arrivals::first(at.now, settings.interval_ms);
         } else if heartbeat > self.heartbeat {
-            // A gap that this node's own pause, or the member's being down, is part of is no sample.
+            // An interval that overlaps a local pause or the member's downtime is not a valid sample.
             let is_gap = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= at.resumed_at;
             self.arrivals.heartbeat(at.now, settings.interval_ms, is_gap);
         } else {
@@ -106,19 +107,20 @@ impl Peer {
         is_up
     }
 
-    /// Takes entries in. Answers whether any is news.
+    /// Merges a delta. Returns whether it contains an update to piggyback.
     pub(super) fn learn(&mut self, delta: &Delta) -> bool {
-        // What is missing in between would count as known: then nothing is taken, and the next exchange brings all.
+        // Ignore a delta that would leave a gap, because the missing versions would then count as known. The
+        // next exchange transfers them all.
         let fits = delta.incarnation == self.heartbeat.incarnation && delta.after <= self.entries.version();
         fits && self.entries.merge(&delta.entries)
     }
 
-    /// Direct evidence that it lives.
+    /// Records direct evidence that the member is alive.
     pub(super) fn evidence(&mut self, now: MonoMicros) {
         self.arrivals.evidence(now);
     }
 
-    /// Why it serves nobody, in its own words.
+    /// The reason that the member has announced for being out of service, if any.
     fn out_of_service(&self) -> Option<Cause> {
         if about::is_stopping(&self.entries) {
             return Some(Cause::Stopping);
@@ -126,27 +128,27 @@ impl Peer {
         (about::store_of(&self.entries) == StoreState::Failed).then_some(Cause::Failed)
     }
 
-    /// Whether its disk has room, if that has changed.
+    /// If the member's disk-full state has changed, returns whether it now has free space.
     pub(super) fn fill(&mut self) -> Option<bool> {
         let is_full = about::store_of(&self.entries) == StoreState::Full;
         (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(!is_full)
     }
 
-    /// For whom it keeps hints, if that has changed.
+    /// If the member's hint targets have changed, returns the new set.
     pub(super) fn keep(&mut self) -> Option<KeptFor> {
         let kept_for = about::kept_for(&self.entries).filter(|kept_for| *kept_for != self.kept_for)?;
         self.kept_for.clone_from(&kept_for);
         Some(kept_for)
     }
 
-    /// Goes down if it is up and says that it serves nobody.
+    /// Marks the member down if it is up and has announced that it is out of service.
     pub(super) fn stop(&mut self) -> Option<Cause> {
         let cause = self.out_of_service().filter(|_| self.liveness == Liveness::Up)?;
         self.liveness = Liveness::Down;
         Some(cause)
     }
 
-    /// Goes down if it is up and has been silent for too long.
+    /// Marks the member down if it is up and its phi exceeds the threshold.
     pub(super) fn judge(&mut self, at: Moment, settings: &GossipSettings) -> Option<Cause> {
         if self.liveness != Liveness::Up && !self.is_stirring {
             return None;

@@ -1,68 +1,72 @@
-//! Phi accrual failure detection: how suspicious a peer's silence is.
+//! The phi accrual failure detector, which turns a peer's silence into a suspicion level.
 //!
-//! Source: Hayashibara, Défago, Yared, Katayama, "The φ accrual failure detector" (SRDS 2004), in the form of Apache
-//! Cassandra's `FailureDetector` and `ArrivalWindow`: gaps between heartbeats are taken to be exponentially distributed,
-//! so that the probability of a gap of at least `elapsed` is e^(−elapsed / mean) and
+//! Source: Hayashibara, Défago, Yared and Katayama, "The φ accrual failure detector" (SRDS 2004), in the form
+//! of Apache Cassandra's `FailureDetector` and `ArrivalWindow`. The gaps between heartbeats are assumed to be
+//! exponentially distributed, where the paper assumes a normal distribution. The probability of a gap of at
+//! least `elapsed` is then e^(−elapsed / mean), and
 //!
 //! ```text
 //! phi = −log10 of that probability = elapsed / mean · log10(e) = 0.4343 · elapsed / mean
 //! ```
 //!
-//! A threshold of 8 thus means 18.4 mean gaps of silence. Differences from the paper: an exponential distribution
-//! instead of a normal one. Differences from Cassandra:
+//! A threshold of 8 thus corresponds to a silence of 18.4 mean gaps. Differences from Cassandra:
 //!
-//! - The window is not the last 1,000 gaps but the last 50 to 100, as two halves of which the older is dropped when the
-//!   newer is full: two sums instead of a ring of gaps, which matters with 10,000 peers.
-//! - A gap longer than [`GAP_INTERVALS_MAX`] gossip intervals counts as one of that length. Cassandra leaves gaps of
-//!   more than two intervals out, which makes the mean too small wherever heartbeats regularly come slower than that:
-//!   on lossy networks and in large clusters.
-//! - The mean is taken to be at least one gossip interval: heartbeats are not made faster than that, so a smaller mean
-//!   says something of the network's bursts, not of the peer.
-//! - Gaps that a local pause or the peer's being down made are not recorded.
-//! - Silence does not count from before a local pause: see [`Arrivals::phi`].
+//! - The window holds the last 50 to 100 gaps instead of the last 1,000. It has two halves, and the older is
+//!   dropped when the newer is full. This needs two sums instead of a ring buffer, which matters with 10,000
+//!   peers.
+//! - Gaps are capped at [`GAP_INTERVALS_MAX`] gossip intervals. Cassandra discards gaps of more than two
+//!   intervals, which underestimates the mean wherever heartbeats are regularly slower than that: on lossy
+//!   networks and in large clusters.
+//! - The mean is at least one gossip interval. Heartbeats are not generated faster than that, so a smaller
+//!   mean reflects network bursts, not the peer.
+//! - Gaps caused by a local pause or by the peer's downtime are not recorded.
+//! - Silence is measured from the end of the last local pause at the earliest: see [`Arrivals::phi`].
 //!
-//! As in Cassandra, the first gap is made up: two gossip intervals, rather too long than too short.
+//! As in Cassandra, the window starts with a synthetic gap. It is two gossip intervals, to err on the long
+//! side.
 
 use std::f64::consts::LOG10_E;
 
 use crate::time::MonoMicros;
 
-/// How many gaps each half of the window holds.
+/// Number of gaps in each half of the window.
 pub const HALF_WINDOW: u16 = 50;
-/// The first, made-up gap, in gossip intervals.
+/// The synthetic first gap, in gossip intervals.
 pub const FIRST_GAP_INTERVALS: u64 = 2;
-/// The longest gap recorded, in gossip intervals.
+/// The cap on a recorded gap, in gossip intervals.
 pub const GAP_INTERVALS_MAX: u64 = 10;
 
-/// When a peer's heartbeats arrived.
+/// The arrival window of one peer's heartbeats.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrivals {
-    /// The last heartbeat.
+    /// When the last heartbeat arrived.
     arrived_at: MonoMicros,
-    /// The last sign of life: a heartbeat or direct evidence.
+    /// When the last sign of life arrived: a heartbeat or direct evidence.
     heard_at: MonoMicros,
     older: Half,
     newer: Half,
 }
 
-/// A half of the window.
+/// One half of the window.
 #[derive(Clone, Copy, Debug, Default)]
 struct Half {
-    /// At most [`HALF_WINDOW`] gaps.
+    /// Number of gaps, at most [`HALF_WINDOW`].
     gaps: u16,
-    /// Their sum in milliseconds: [`HALF_WINDOW`] gaps of at most 10 intervals of at most a minute.
+    /// Sum of the gaps, in milliseconds. Fits [`HALF_WINDOW`] gaps of 10 one-minute intervals, the worst
+    /// case.
     sum_ms: u32,
 }
 
 impl Arrivals {
-    /// The first heartbeat has arrived at `now`. `interval_ms` is the gossip interval, in milliseconds.
+    /// Creates the window for a first heartbeat at `now`. `interval_ms` is the gossip interval.
     pub fn first(now: MonoMicros, interval_ms: u64) -> Arrivals {
         let mut newer = Half::default();
         newer.add(FIRST_GAP_INTERVALS * interval_ms);
         Arrivals { arrived_at: now, heard_at: now, older: Half::default(), newer }
     }
 
-    /// A newer heartbeat has arrived at `now`; with `is_gap` the time since the last is a sample of how often they do.
+    /// Records a newer heartbeat at `now`. If `is_gap`, the time since the previous one is added to the
+    /// window.
     pub fn heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_gap: bool) {
         if is_gap {
             let gap_ms = now.micros_since(self.arrived_at) / 1_000;
@@ -75,7 +79,7 @@ impl Arrivals {
         self.heard_at = now;
     }
 
-    /// The peer has shown at `now` that it lives, otherwise than by a newer heartbeat: no gap, but the silence is over.
+    /// Records a sign of life other than a newer heartbeat. This ends the silence without adding a gap.
     pub fn evidence(&mut self, now: MonoMicros) {
         self.heard_at = self.heard_at.max(now);
     }
@@ -85,7 +89,7 @@ impl Arrivals {
         self.arrived_at
     }
 
-    /// The mean gap between heartbeats, in milliseconds: of the last 50 to 100, and at least `interval_ms`.
+    /// The mean of the last 50 to 100 gaps, in milliseconds, and at least `interval_ms`.
     pub fn mean_ms(&self, interval_ms: u64) -> f64 {
         let gaps = f64::from(self.older.gaps) + f64::from(self.newer.gaps);
         let sum = f64::from(self.older.sum_ms) + f64::from(self.newer.sum_ms);
@@ -94,8 +98,10 @@ impl Arrivals {
         (sum / gaps).max(floor)
     }
 
-    /// How suspicious the silence is at `now`: 0 is just heard, rising without bound. Silence counts from `resumed_at`
-    /// on, when this process came back from its own last pause: nothing could be heard during it.
+    /// The suspicion level at `now`: 0 just after a sign of life, then rising without bound.
+    ///
+    /// Silence is measured from `resumed_at` at the earliest. That is the end of this process's last pause,
+    /// during which it could receive nothing.
     pub fn phi(&self, now: MonoMicros, resumed_at: MonoMicros, interval_ms: u64) -> f64 {
         let elapsed_ms = now.since(self.heard_at.max(resumed_at)).as_secs_f64() * 1_000.0;
         LOG10_E * elapsed_ms / self.mean_ms(interval_ms)
@@ -120,7 +126,7 @@ mod tests {
         (a - b).abs() < 1e-3
     }
 
-    /// Arrivals with `gaps_ms`, and when the last was.
+    /// A window with the gaps `gaps_ms`, and the time of the last heartbeat.
     fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (Arrivals, MonoMicros) {
         let mut now = START;
         let mut arrivals = Arrivals::first(now, 1_000);
@@ -133,7 +139,7 @@ mod tests {
 
     #[test]
     fn phi_is_the_table_of_cassandras_formula() {
-        // (gap, silence, phi): a hundred gaps push the made-up first one out of the window.
+        // (gap, silence, phi). A hundred gaps push the synthetic first one out of the window.
         let table = [
             (1_000, 0, 0.0),
             (1_000, 2_000, 0.868_6),

@@ -1,4 +1,4 @@
-//! What gossip does, step by step, between a few nodes whose messages are carried by hand.
+//! Step-by-step gossip tests on a few nodes, with messages delivered explicitly.
 
 mod large;
 mod properties;
@@ -71,7 +71,7 @@ fn at(ms: u64) -> MonoMicros {
     START.plus_millis(ms)
 }
 
-/// A round of `nodes[from]`: its messages, and the other effects.
+/// Ticks `nodes[from]`, and returns its messages and its other effects.
 fn tick(nodes: &mut [Gossip], from: usize, now: MonoMicros) -> (Vec<(NodeId, GossipMessage)>, Vec<Effect>) {
     let mut effects = Vec::new();
     nodes[from].tick(now, &mut effects);
@@ -89,7 +89,7 @@ fn split(effects: Vec<Effect>) -> (Vec<(NodeId, GossipMessage)>, Vec<Effect>) {
     (messages, others)
 }
 
-/// Delivers `message` over the wire. Answers the answer, and the other effects at the receiver.
+/// Encodes, decodes and delivers `message`. Returns the reply and the receiver's other effects.
 fn deliver(
     to: &mut Gossip,
     from: NodeId,
@@ -107,7 +107,7 @@ fn deliver(
     (messages.pop().map(|(_, message)| message), others)
 }
 
-/// A whole exchange that `nodes[from]` begins with `nodes[to]`. Answers the effects at both.
+/// Runs a complete exchange from `nodes[from]` to `nodes[to]`, and returns the effects at both.
 fn exchange(nodes: &mut [Gossip], from: usize, to: usize, now: MonoMicros) -> (Vec<Effect>, Vec<Effect>) {
     let (a, b) = (own(&nodes[from]), own(&nodes[to]));
     let syn = nodes[from].syn();
@@ -121,7 +121,7 @@ fn exchange(nodes: &mut [Gossip], from: usize, to: usize, now: MonoMicros) -> (V
     (at_a, at_b)
 }
 
-/// Beats of `nodes[from]`, one a second until `until_ms`, which only `nodes[to]` hears.
+/// Sends one heartbeat per second from `nodes[from]` to `nodes[to]` only, until `until_ms`.
 fn beat(nodes: &mut [Gossip], from: usize, to: usize, from_ms: u64, until_ms: u64) -> Vec<Effect> {
     let mut effects = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
@@ -132,7 +132,7 @@ fn beat(nodes: &mut [Gossip], from: usize, to: usize, from_ms: u64, until_ms: u6
     effects
 }
 
-/// Rounds of `gossip` alone until `until_ms`: the effects that are no messages, and when.
+/// Ticks `gossip` in isolation until `until_ms`. Returns the effects other than messages, with their times.
 fn alone(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, Effect)> {
     let mut found = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
@@ -210,14 +210,14 @@ fn a_silent_peer_goes_down_and_is_up_at_its_first_heartbeat() {
     beat(&mut nodes, 1, 0, 0, 120_000);
     let downs = alone(&mut nodes[0], 121_000, 160_000);
     let [(ms, Effect::Down { peer, cause: Cause::Silence { phi } })] = downs[..] else { panic!("{downs:?}") };
-    // The mean gap is one second, and 18.4 of them make phi 8.
+    // The mean gap is one second, and phi reaches 8 after 18.4 of them.
     assert_eq!((peer, ms), (id(2), 139_000));
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
     let (_, at_a) = exchange(&mut nodes, 1, 0, at(160_000));
     assert_eq!(at_a, [Effect::Up { peer: id(2) }]);
-    // The outage is no sample: the next silence is noticed as fast.
+    // The outage is not sampled, so the next silence is detected just as quickly.
     let downs = alone(&mut nodes[0], 161_000, 200_000);
     assert!(matches!(downs[..], [(179_000, Effect::Down { .. })]), "{downs:?}");
 }
@@ -226,7 +226,7 @@ fn a_silent_peer_goes_down_and_is_up_at_its_first_heartbeat() {
 fn a_relayed_heartbeat_of_a_dead_node_does_not_bring_it_up() {
     let mut nodes = nodes(3);
     beat(&mut nodes, 2, 1, 0, 20_000);
-    // Node 3 is dead from now on. Node 1 hears of it from node 2, again and again.
+    // Node 3 is now dead. Node 2 keeps relaying its last heartbeat to node 1.
     for ms in (21_000..60_000).step_by(1_000) {
         let (_, at_a) = exchange(&mut nodes, 1, 0, at(ms));
         assert!(!at_a.contains(&Effect::Up { peer: id(3) }));
@@ -295,7 +295,7 @@ fn a_pause_is_noticed_by_a_message_that_comes_before_the_tick() {
     beat(&mut nodes, 1, 0, 0, 120_000);
     nodes[1].tick(at(180_000), &mut Vec::new());
     exchange(&mut nodes, 1, 0, at(180_000));
-    // The minute of the pause is no sample of how often node 2 is heard.
+    // The one-minute pause is not sampled as a gap between node 2's heartbeats.
     let downs = alone(&mut nodes[0], 180_000, 220_000);
     assert!(matches!(downs[..], [(199_000, Effect::Down { .. })]), "{downs:?}");
 }
@@ -312,7 +312,7 @@ fn a_higher_incarnation_replaces_all_that_was_known() {
     assert_eq!(view.heartbeat, Heartbeat { incarnation: 2, counter: 0 });
     assert_eq!(view.version, nodes[1].members.own().entries.version());
     assert!(view.about.is_some());
-    // What others still say of the old incarnation changes nothing.
+    // Relayed state of the old incarnation is ignored.
     let delta = Delta { id: id(2), incarnation: 1, after: 0, entries: [].into() };
     let message = GossipMessage {
         step: Leg::Syn,
@@ -401,11 +401,11 @@ fn the_document_goes_to_those_that_differ_and_are_not_ahead() {
     let mut newer = topology(ids);
     newer.plan.epoch += 1;
     nodes[0].set_topology(START, &newer);
-    // Node 1 answers, and is asked by, those who are behind.
+    // Node 1 sends its topology to peers that are behind, whichever side starts the exchange.
     let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
     assert!(at_a.contains(&Effect::SendTopology { to: id(2) }));
     assert!(!at_b.iter().any(|effect| matches!(effect, Effect::SendTopology { .. })));
-    // Once a round to each, and to three at most.
+    // It is sent at most once per peer and round, and to at most three peers.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
         exchange(&mut nodes, peer, 0, START);
@@ -489,7 +489,7 @@ fn a_round_takes_three_live_peers_and_now_and_then_one_that_is_down() {
         rounds += 1;
     }
     assert_eq!(live, 3 * rounds);
-    // Three are down and eight live: the probability is 3 / 9.
+    // With three peers down and eight up, the probability is 3 / 9.
     assert!((600..740).contains(&down), "{down} of {rounds}");
 }
 
@@ -506,7 +506,7 @@ fn seeds_are_asked_though_no_document_names_them() {
     let asked = (0..1_000u64)
         .map(|round| tick(&mut nodes, 0, at(round * 1_000)).0)
         .filter(|messages| messages.iter().any(|(to, _)| *to == id(99)));
-    // One seed among seven others.
+    // The probability is one seed in seven peers.
     let asked = asked.count();
     assert!((100..190).contains(&asked), "{asked}");
 }

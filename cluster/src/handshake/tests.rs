@@ -1,4 +1,4 @@
-//! Claims about the handshake: peers of one cluster meet, everyone else is refused for a stated reason.
+//! Handshake tests: peers of one cluster connect, and all others are rejected with a specific error.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -21,19 +21,19 @@ fn secret(text: &str) -> Secret {
     Secret(text.as_bytes().to_vec())
 }
 
-/// Each side has heard of the node's start of this incarnation.
+/// The latest incarnation of `node` that each side knows.
 fn heard(node: NodeId) -> u64 {
     node.0 * 7
 }
 
 type Outcome = Result<Peer, HandshakeError>;
 
-/// Runs both sides against each other, `piece` bytes at a time: what the dialler and the acceptor conclude.
+/// Runs a handshake, delivering `piece` bytes at a time. Returns the dialer's and the acceptor's outcome.
 fn run(dialler: (&Identity, &Secret), acceptor: (&Identity, &Secret), piece: usize) -> (Outcome, Outcome) {
     run_with(dialler, acceptor, piece, Handshake::welcome)
 }
 
-/// The same where the acceptor ends with `last_word`.
+/// Like [`run`], but `last_word` writes the acceptor's final message.
 fn run_with(
     dialler: (&Identity, &Secret),
     acceptor: (&Identity, &Secret),
@@ -67,7 +67,7 @@ fn run_with(
             d_end = step(&mut d, &mut to_dialler, &mut d_inbox, &mut to_acceptor);
         }
     }
-    // A side that hears nothing more sees the connection close.
+    // A side that receives nothing more would see the connection close.
     (d_end.unwrap_or(Err(HandshakeError::Malformed)), a_end.unwrap_or(Err(HandshakeError::Malformed)))
 }
 
@@ -157,7 +157,7 @@ fn a_peer_that_is_turned_away_knows_that_it_must_end() {
     let (one, two, key) = (identity(1), identity(2), secret("s"));
     let (dialler, _) = run_with((&one, &key), (&two, &key), 100, Handshake::turn_away);
     assert_eq!(dialler, Err(HandshakeError::Taken { id: NodeId(1) }));
-    // Only who knows the secret can say so.
+    // TAKEN is valid only with a proof of the secret.
     let (dialler, _) = run_with((&one, &key), (&two, &key), 100, |_, out| put_message(TAKEN, &[0; 32], out));
     assert_eq!(dialler, Err(HandshakeError::WrongSecret));
 }
@@ -166,7 +166,7 @@ fn a_peer_that_is_turned_away_knows_that_it_must_end() {
 fn a_port_for_clients_is_told_by_its_answer() {
     let mut hello = Vec::new();
     let mut dialled = Handshake::dial(&identity(1), 0, &secret("s"), [3; 32], &mut hello);
-    // Redis and Gyre answer clients by the line.
+    // Redis and Gyre reply to a client after each complete line.
     assert!(hello.starts_with(b"GYRE\n"));
     let answer = dialled.receive(b"-ERR unknown command", &heard, &mut Vec::new());
     assert_eq!(answer, Err(HandshakeError::ClientPort));
@@ -174,7 +174,7 @@ fn a_port_for_clients_is_told_by_its_answer() {
 
 #[test]
 fn a_proof_cannot_be_reflected() {
-    // An attacker who does not know the secret dials back and answers with the victim's own proof.
+    // An attacker without the secret replies with the victim's own proof.
     let (victim, key) = (identity(1), secret("s"));
     let (mut hello, mut proof, mut out) = (Vec::new(), Vec::new(), Vec::new());
     let mut dialled = Handshake::dial(&victim, 0, &key, [3; 32], &mut hello);

@@ -1,23 +1,25 @@
-//! Hinted handoff: who gets back what they missed, when, and how fast.
+//! Hinted handoff (Dynamo, section 4.6): schedules and rate-limits the delivery of missed writes.
 //!
-//! The store keeps hints, a set of keys per target ([`gyre_storage::Hint`]). One [`Replay`] per node replays them: for
-//! every target that is alive it pages through its keys, has the coordinator hand each key's newest record over
-//! ([`replay`](crate::coordinator::Coordinator::replay)), and only when the target has acknowledged, removes the hint
-//! (unless a newer row was missed meanwhile) and, where this node only stood in, the rows.
+//! The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one [`Replay`],
+//! which pages through the keys of every live target and has the coordinator send each key's newest record
+//! ([`replay`](crate::coordinator::Coordinator::replay)). Only after the target acknowledges does it delete
+//! the hint (unless the target missed a newer row in the meantime) and, if this node was only a fallback, the
+//! rows.
 //!
-//! Rows that this node keeps for others are replayed only once no coordinator can ask for a further hint of them any more,
-//! as it does for replicas that stay silent until its time-out: after the replay they are forgotten, and such a hint
-//! would find nothing. Time is measured by the stamps of hints, not by clocks.
+//! A coordinator requests further hints for replicas that have not replied by its timeout. Rows held as a
+//! fallback are therefore replayed only after they have *settled*, when no such request can still arrive:
+//! replay deletes the rows, and a later hint would refer to nothing. Settling is measured by the hints'
+//! sequence numbers, not by clocks.
 //!
-//! Targets are replayed side by side, each with a bounded number of records in flight, and all of them together no
-//! faster than the node's rate: a token bucket, so that replay takes a known share of both ends and of the network
-//! whatever the backlog. All members may have hints for one target, so to each target goes only the node's share of the
-//! rate, one part in so many as there are other members (Cassandra divides its throttle likewise). A target that fails
-//! is left alone for a while, longer each time. Nothing here is durable and nothing needs to be: a restarted node pages
-//! through what hints are left.
+//! Targets are replayed concurrently, each with a bounded number of records in flight. A token bucket limits
+//! their combined rate, so replay takes a known share of both nodes and of the network, whatever the backlog.
+//! Since all members may hold hints for the same target, each target gets at most the rate divided by the
+//! number of other members (Cassandra divides its throttle in the same way). Failures cause exponential
+//! backoff. No replay state is persisted: a restarted node pages through the remaining hints.
 //!
-//! It is a state machine: the shell calls [`step`](Replay::step) now and then (see [`wait`](Replay::wait)) and whenever
-//! it brings a result, and carries the effects out. Each effect but Close and Open is answered by the input it names.
+//! This is a state machine. The shell calls [`step`](Replay::step) periodically (see [`wait`](Replay::wait))
+//! and after each result, and performs the effects. Every effect except `Close` and `Open` names the method
+//! that takes its result.
 
 mod target;
 #[cfg(test)]
@@ -34,32 +36,32 @@ use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 use target::Target;
 
-/// Keys replayed over a second, by one node to all targets and by all nodes to one target, unless configured otherwise. Five
-/// nodes on two cores that replayed 8,000 a second over to one of them lost a quarter of their throughput to that, so 2,000
-/// take about a sixteenth. What a node missed in three hours at 500 distinct keys a second is back
-/// within 45 minutes.
+/// Default replay rate in keys per second, both from one node to all targets and from all nodes to one
+/// target. Five nodes on two cores lost a quarter of their throughput while replaying 8,000 keys per second
+/// to one of them, so 2,000 costs about a sixteenth. A three-hour outage at 500 distinct keys per second is
+/// replayed within 45 minutes.
 pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
-/// How long a node may be down before its hints are no longer kept, unless configured otherwise.
+/// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
-/// Hints read at a time.
+/// Hints read per page.
 const PAGE: usize = 256;
-/// Hints removed at a time.
+/// Hints deleted per batch.
 const DROP_BATCH: usize = 64;
-/// The bucket holds the tokens of this part of a second, so that a pause is not followed by a flood.
+/// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
 const BURST_SHARE: u64 = 10;
-/// Hints looked at in one step of a pass that removes those that are too old.
+/// Hints examined per step of an expiry pass.
 const EXPIRY_STEP: usize = 1_000;
-/// How long hints of rows that this node keeps for others stay before they are replayed, unless configured otherwise:
-/// twice the default time-out of requests.
+/// Default delay before rows held as a fallback are replayed: twice the default request timeout.
 pub const SETTLE_DEFAULT: Duration = Duration::from_secs(10);
-/// How many times the stamp of hints is noted in that time.
+/// How often the hint sequence number is sampled during that delay.
 const SETTLE_SAMPLES: u32 = 8;
-/// How long after such a pass the next may begin.
+/// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
-/// How soon to step again while there is something to replay, and while there is not.
+/// Step interval with and without hints to replay.
 const WAIT_BUSY: Duration = Duration::from_millis(20);
 const WAIT_IDLE: Duration = Duration::from_millis(500);
-/// What one key costs in the bucket: microseconds of one key a second.
+/// The cost of one key in the token bucket. At a rate of one key per second, the bucket gains one unit per
+/// microsecond.
 const TOKEN: u64 = 1_000_000;
 
 /// The settings of hinted handoff.
@@ -67,19 +69,19 @@ const TOKEN: u64 = 1_000_000;
 pub struct ReplayConfig {
     /// This node.
     pub node: NodeId,
-    /// The actor of this node's counter cells.
+    /// The actor id for this node's counter cells.
     pub actor: u64,
-    /// Keys a second, from this node to all targets together, and from all nodes to one target; at least 1.
+    /// Keys per second, both from this node to all targets and from all nodes to one target; at least 1.
     pub rate: u32,
-    /// How long a node may be down before hints for it are no longer kept; older hints are dropped.
+    /// How long a node may be down before hints are no longer stored for it. Older hints are dropped.
     pub window: Duration,
-    /// How long hints of rows that this node keeps for others stay before they are replayed: at least as long as a
-    /// coordinator waits for a replica that stays silent, and the request for a hint takes to arrive.
+    /// Delay before rows held as a fallback are replayed. Must cover the coordinator's timeout for an
+    /// unresponsive replica, plus the transit time of the hint request.
     pub settle: Duration,
 }
 
 impl ReplayConfig {
-    /// The default settings of `node` with counter cells of `actor`.
+    /// The default settings for `node`, whose counter cells use `actor`.
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
         let (rate, window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
@@ -92,80 +94,82 @@ impl ReplayConfig {
 pub struct Replayed {
     /// The hint.
     pub hint: Hint,
-    /// Rows to be forgotten here once the hint is removed: this node is no replica of the key.
+    /// Rows to delete locally after the hint, because this node is not a replica of the key.
     pub forget: Option<Record>,
 }
 
-/// What the shell shall do.
+/// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Read hints of `target` ([`Store::hints_page`](gyre_storage::Store::hints_page)); answered by [`Replay::page`].
+    /// Read a page of `target`'s hints ([`Store::hints_page`](gyre_storage::Store::hints_page)). Pass the
+    /// result to [`Replay::page`].
     ReadPage {
-        /// Whose hints.
+        /// The node that the hints are for.
         target: NodeId,
-        /// Behind which one; `None` from the first on.
+        /// Resume after this hint; `None` starts at the first.
         after: Option<Hint>,
-        /// How many at most.
+        /// Maximum number of hints.
         limit: usize,
     },
-    /// Hand the record of `hint`'s key over to `target`; answered by [`Replay::answered`].
+    /// Send the record of the hinted key to `target`. Pass the result to [`Replay::answered`].
     Replay {
-        /// To whom.
+        /// The recipient.
         target: NodeId,
-        /// Which key.
+        /// Identifies the key.
         hint: Hint,
     },
-    /// Remove these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then forget the records of those that
-    /// say so ([`Store::forget`](gyre_storage::Store::forget)); answered by [`Replay::dropped`].
+    /// Delete these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then any records in
+    /// [`Replayed::forget`] ([`Store::forget`](gyre_storage::Store::forget)). Call [`Replay::dropped`]
+    /// afterward.
     Drop {
-        /// Whose hints.
+        /// The node that the hints are for.
         target: NodeId,
-        /// What it has acknowledged.
+        /// The acknowledged hints.
         replayed: Vec<Replayed>,
     },
-    /// Keep no more hints for this node ([`Store::close_hints`](gyre_storage::Store::close_hints)): it is down for longer
-    /// than the window.
+    /// Stop storing hints for a node that has been down for longer than the hint window
+    /// ([`Store::close_hints`](gyre_storage::Store::close_hints)).
     Close {
         /// The node.
         target: NodeId,
     },
-    /// Keep hints for this node again.
+    /// Resume storing hints for a node.
     Open {
         /// The node.
         target: NodeId,
     },
-    /// Take a step of a pass that removes hints that are too old, or for nodes that are gone
-    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)); answered by [`Replay::expired`].
+    /// Run a step of a pass that deletes hints that are too old or whose target has left the ring
+    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to [`Replay::expired`].
     Expire {
-        /// Where the pass is.
+        /// The position of the pass.
         pass: ExpiryPass,
-        /// Older hints go.
+        /// Hints older than this are deleted.
         before: Hlc,
-        /// How many hints to look at.
+        /// Maximum number of hints to examine.
         limit: usize,
     },
 }
 
-/// What `gyre hints` shows of one target.
+/// The replay status of one target, as shown by `gyre hints`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TargetStatus {
-    /// The node that misses the rows.
+    /// The node that missed the rows.
     pub target: NodeId,
-    /// Whether it counts as alive here.
+    /// Whether this node considers the target up.
     pub is_up: bool,
-    /// Keys it misses rows of.
+    /// Number of hinted keys.
     pub keys: u64,
-    /// Bytes of their hints, about.
+    /// Approximate size of the hints, in bytes.
     pub bytes: u64,
     /// The age of the oldest hint, in milliseconds.
     pub oldest_ms: u64,
-    /// Keys replayed over in the last second or so.
+    /// Keys replayed in about the last second.
     pub rate: u64,
-    /// Keys replayed over since this node started.
+    /// Keys replayed since this node started.
     pub replayed: u64,
-    /// Keys in flight to it.
+    /// Keys sent and not yet acknowledged.
     pub in_flight: usize,
-    /// How often in a row it has failed.
+    /// Number of consecutive failures.
     pub failures: u32,
 }
 
@@ -175,32 +179,32 @@ pub struct Replay {
     config: ReplayConfig,
     ring: Arc<Ring>,
     targets: BTreeMap<NodeId, Target>,
-    /// The last target that was served, so that the next is another.
+    /// The target served last, for round-robin.
     served: NodeId,
-    /// Tokens in the bucket, in [`TOKEN`]s of a key.
+    /// Bucket level; one key costs [`TOKEN`].
     tokens: u64,
     filled_at: MonoMicros,
     started: MonoMicros,
-    /// From when on hints had which stamps, oldest first.
+    /// Samples of the next hint sequence number, with their times, oldest first.
     stamps: VecDeque<(MonoMicros, u64)>,
-    /// Hints with lower stamps have settled.
+    /// Hints with lower sequence numbers have settled.
     settled_below: u64,
     expiry: Expiry,
 }
 
-/// Where the removal of old hints stands.
+/// State of the hint expiry pass.
 #[derive(Debug)]
 enum Expiry {
-    /// None before this time.
+    /// No pass starts before this time.
     Idle(MonoMicros),
-    /// A step is to be taken.
+    /// The next step is due.
     Due(ExpiryPass),
-    /// A step is being taken.
+    /// A step is running.
     Running,
 }
 
 impl Replay {
-    /// Nothing known yet; every node counts as down since `now` until [`peer_up`](Replay::peer_up).
+    /// Creates an empty state. Every node is considered down since `now`, until [`peer_up`](Replay::peer_up).
     #[must_use]
     pub fn new(config: ReplayConfig, ring: Arc<Ring>, now: MonoMicros) -> Replay {
         Replay {
@@ -217,25 +221,25 @@ impl Replay {
         }
     }
 
-    /// Uses a new ring: it says whose rows this node may forget.
+    /// Sets the ring, which determines the rows that this node may delete after replay.
     pub fn set_ring(&mut self, ring: Arc<Ring>) {
         self.ring = ring;
     }
 
-    /// Uses another rate, in keys a second, and another window from now on.
+    /// Sets the rate, in keys per second, and the hint window.
     pub fn set_limits(&mut self, rate: u32, window: Duration) {
         self.config.rate = rate;
         self.config.window = window;
     }
 
-    /// `peer` counts as alive: linked, and trusted by the failure detector. May be told again and again.
+    /// Marks `peer` as up: connected, and not suspected by the failure detector. Idempotent.
     pub fn peer_up(&mut self, peer: NodeId) {
         if peer != self.config.node {
             self.target(peer).set_up();
         }
     }
 
-    /// `peer` counts as down. May be told again and again.
+    /// Marks `peer` as down. Idempotent.
     pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId) {
         if peer != self.config.node {
             self.target(peer).set_down(now);
@@ -247,8 +251,8 @@ impl Replay {
         self.targets.entry(node).or_insert_with(|| Target::new(started))
     }
 
-    /// Goes on as far as the time and the results allow. `stats` is what the store says there is
-    /// ([`Store::hint_stats`](gyre_storage::Store::hint_stats)).
+    /// Advances replay as far as the rate limit and outstanding results allow. `stats` comes from
+    /// [`Store::hint_stats`](gyre_storage::Store::hint_stats).
     pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<Effect>) {
         self.fill(now.mono);
         self.note_stamp(now.mono, stats);
@@ -264,19 +268,20 @@ impl Replay {
         self.expire(now, stats, effects);
     }
 
-    /// How long to wait before the next [`step`](Replay::step), at most; sooner does no harm.
+    /// The maximum delay before the next [`step`](Replay::step). Stepping earlier is harmless.
     #[must_use]
     pub fn wait(&self) -> Duration {
         let is_busy = self.targets.values().any(Target::is_busy) || !matches!(self.expiry, Expiry::Idle(_));
         if is_busy { WAIT_BUSY } else { WAIT_IDLE }
     }
 
-    /// The page that was asked for; `None` if the store failed.
+    /// Handles a page of hints; `None` if the read failed.
     pub fn page(&mut self, now: MonoMicros, target: NodeId, hints: Option<Vec<Hint>>) {
         self.target(target).page(now, hints, PAGE);
     }
 
-    /// How a hand-over ended: `target` holds the record, or did not acknowledge it.
+    /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if it did
+    /// not.
     pub fn answered(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
         let replayed = record.map(|record| {
             let forget = self.may_forget(&hint, &record).then_some(record);
@@ -285,12 +290,12 @@ impl Replay {
         self.target(target).answered(now, replayed);
     }
 
-    /// Hints were removed, or the store has failed to; then they will be replayed once more.
+    /// Handles the completion of [`Effect::Drop`]. If the deletion failed, the hints are replayed again.
     pub fn dropped(&mut self, target: NodeId) {
         self.target(target).dropped();
     }
 
-    /// A step of removing old hints was taken: the pass goes on, or is complete (or the store failed).
+    /// Handles a step of the expiry pass. `pass` is `None` if the pass is complete or the store failed.
     pub fn expired(&mut self, now: MonoMicros, pass: Option<ExpiryPass>) {
         self.expiry = match pass {
             Some(pass) => Expiry::Due(pass),
@@ -298,7 +303,7 @@ impl Replay {
         };
     }
 
-    /// What is there and how fast it goes, by target.
+    /// The backlog and replay rate of each target.
     #[must_use]
     pub fn status(&self, now: Now, stats: &[HintStats]) -> Vec<TargetStatus> {
         let status = |stat: &HintStats| {
@@ -319,14 +324,15 @@ impl Replay {
         stats.iter().map(status).collect()
     }
 
-    /// This node only stood in, and has written no cell of its own in the record.
+    /// Whether the record may be deleted: this node was only a fallback, and has no cell of its own in it.
     fn may_forget(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_foreign = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
         is_foreign && !record.is_absent() && !goes_on_from(record, actor)
     }
 
-    /// Notes the stamp of hints now and then, and takes the one of long enough ago.
+    /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
+    /// is old enough.
     fn note_stamp(&mut self, now: MonoMicros, stats: &[HintStats]) {
         let Some(stamp) = stats.iter().map(|stat| stat.next_stamp).max() else { return };
         let every = self.config.settle / SETTLE_SAMPLES;
@@ -353,7 +359,7 @@ impl Replay {
         }
     }
 
-    /// Serves the targets in turn, one key at a time, as long as there are tokens.
+    /// Serves the targets round-robin, one key at a time, while tokens remain.
     fn serve(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         for (&node, target) in &mut self.targets {
             target.read_on(now, node, PAGE, effects);
@@ -382,7 +388,8 @@ impl Replay {
         }
     }
 
-    /// Removes what is too old, or for a node that owns nothing any more. Repair sees to it that whoever owns its part has all.
+    /// Deletes hints that are too old, or whose target no longer owns any slot. Anti-entropy brings the
+    /// current owners up to date.
     fn expire(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<Effect>) {
         let is_gone =
             |stat: &&HintStats| !self.ring.members().is_empty() && !self.ring.contains(NodeId(stat.target));
@@ -405,9 +412,10 @@ impl Replay {
     }
 }
 
-/// Whether `actor` has a cell in `record` that it goes on from: it must find it, with its register, where it was left
-/// ([`crate::coordinator`]). Counter cells that the register has voided do not matter. A sibling cell may be void beside
-/// another's that has seen it, and still be what its actor must go on from.
+/// Whether `record` has a cell on which `actor` bases its next write. Such a cell and its register must stay
+/// on this node ([`crate::coordinator`]). Counter cells that the register has superseded do not count. A
+/// sibling cell counts even if another actor's cell has superseded it, since its own actor still has to
+/// continue from it.
 #[must_use]
 pub fn goes_on_from(record: &Record, actor: u64) -> bool {
     let counts = record.counters().any(|cell| cell.actor == actor && cell.base >= record.base());

@@ -1,4 +1,4 @@
-//! One node that missed rows: what of its hints is being replayed.
+//! The hint replay state of one target node.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use super::{Effect, Replayed, TOKEN};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Records in flight to it.
+/// Maximum number of records in flight to a target.
 const IN_FLIGHT_MAX: usize = 32;
-/// How long a target is left alone after its first failure; doubled with each further one.
+/// Backoff after a target's first failure; it doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// How soon hints that had to be passed over are looked at again.
+/// Delay before skipped hints are retried.
 const PASSED_OVER_PAUSE: Duration = Duration::from_millis(200);
-/// The span over which the rate is measured.
+/// The window over which the rate is measured.
 const RATE_SPAN: Duration = Duration::from_secs(1);
 
 /// The state of one target.
@@ -24,19 +24,19 @@ const RATE_SPAN: Duration = Duration::from_secs(1);
 pub(super) struct Target {
     is_up: bool,
     down_since: MonoMicros,
-    /// Whether the store was told to keep no hints for it.
+    /// Whether the store has stopped keeping hints for this target.
     is_closed: bool,
-    /// Hints there are, as the store says.
+    /// Number of hints in the store.
     keys: u64,
     queue: VecDeque<Hint>,
-    /// Behind which hint the page in the queue began, and where the next one begins.
+    /// Cursors of the queued page and of the next page: each starts after this hint.
     page_after: Option<Hint>,
     next_after: Option<Hint>,
     is_reading: bool,
     in_flight: usize,
-    /// Its own tokens.
+    /// Level of this target's own token bucket.
     tokens: u64,
-    /// Acknowledged, with hints to be removed.
+    /// Acknowledged hints that have yet to be deleted.
     done: Vec<Replayed>,
     is_dropping: bool,
     paused_until: MonoMicros,
@@ -91,17 +91,17 @@ impl Target {
         self.replayed
     }
 
-    /// Keys a second, lately.
+    /// The recent replay rate, in keys per second.
     pub(super) fn rate(&self, now: MonoMicros) -> u64 {
         if now.since(self.measured_at) > RATE_SPAN * 2 { 0 } else { self.rate }
     }
 
-    /// Whether something is to be done for it soon.
+    /// Whether work for this target is pending or in progress.
     pub(super) fn is_busy(&self) -> bool {
         self.in_flight > 0 || self.is_reading || self.is_dropping || (self.is_up && self.keys > 0)
     }
 
-    /// A pause after failures goes on: a link that comes and goes is a failure each time.
+    /// Does not reset the backoff, so a flapping link counts as repeated failures.
     pub(super) fn set_up(&mut self) {
         self.is_up = true;
     }
@@ -114,7 +114,7 @@ impl Target {
         }
     }
 
-    /// Takes in how many hints there are, and measures the rate.
+    /// Updates the hint count and the measured rate.
     pub(super) fn note(&mut self, now: MonoMicros, keys: u64) {
         self.keys = keys;
         let elapsed = now.micros_since(self.measured_at);
@@ -124,7 +124,7 @@ impl Target {
         }
     }
 
-    /// Stops or resumes the keeping of hints.
+    /// Stops or resumes storing hints, according to the hint window.
     pub(super) fn close_or_open(
         &mut self,
         now: MonoMicros,
@@ -143,7 +143,7 @@ impl Target {
         }
     }
 
-    /// Adds tokens, up to so many.
+    /// Adds `gained` tokens, up to a level of `most`.
     pub(super) fn fill(&mut self, gained: u64, most: u64) {
         self.tokens = self.tokens.saturating_add(gained).min(most);
     }
@@ -152,7 +152,7 @@ impl Target {
         self.is_up && now >= self.paused_until
     }
 
-    /// Asks for the next page once all of this one is acknowledged and removed.
+    /// Requests the next page once the current one is fully acknowledged and deleted.
     pub(super) fn read_on(&mut self, now: MonoMicros, node: NodeId, limit: usize, effects: &mut Vec<Effect>) {
         let is_through = self.queue.is_empty() && self.in_flight == 0 && self.done.is_empty();
         if self.keys == 0 || !self.is_ready(now) || !is_through || self.is_reading || self.is_dropping {
@@ -166,7 +166,7 @@ impl Target {
     pub(super) fn page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
         let Some(hints) = hints else { return self.pause(now) };
-        // What came behind this page's place meanwhile is found by the next pass.
+        // Hints inserted behind the cursor in the meantime are found by the next pass.
         self.next_after = hints.last().filter(|_| hints.len() >= limit).cloned();
         if hints.is_empty() && self.page_after.is_none() {
             self.paused_until = now + PAUSE_MIN;
@@ -178,7 +178,7 @@ impl Target {
         }
     }
 
-    /// The next hint to replay. Those that may not go yet are passed over: a later pass finds them.
+    /// Returns the next hint to replay. Hints that `may_go` rejects are skipped until a later pass.
     pub(super) fn next(&mut self, now: MonoMicros, may_go: impl Fn(&Hint) -> bool) -> Option<Hint> {
         if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKEN {
             return None;
@@ -208,7 +208,7 @@ impl Target {
         }
     }
 
-    /// Has hints removed: enough at a time, or the last ones of a page.
+    /// Requests deletion of the acknowledged hints once there are `enough`, or at the end of a page.
     pub(super) fn drop_on(&mut self, node: NodeId, enough: usize, effects: &mut Vec<Effect>) {
         let is_last = self.queue.is_empty() && self.in_flight == 0;
         if self.is_dropping || self.done.is_empty() || (self.done.len() < enough && !is_last) {
@@ -222,10 +222,10 @@ impl Target {
         self.is_dropping = false;
     }
 
-    /// It has failed: leaves it alone for a while. Later its page is read again, without what it has acknowledged.
+    /// Backs off after a failure. The page is then read again, without the hints that were acknowledged.
     fn pause(&mut self, now: MonoMicros) {
         let pause = PAUSE_MIN.saturating_mul(1 << self.failures.min(10)).min(PAUSE_MAX);
-        // Of a burst that fails only the first counts.
+        // Only the first failure of a burst counts.
         if now >= self.paused_until {
             self.failures = self.failures.saturating_add(1);
             self.paused_until = now + pause;

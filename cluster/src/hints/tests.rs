@@ -1,4 +1,4 @@
-//! Replay against a store in memory and targets that answer, are slow, or fail.
+//! Tests of hint replay against an in-memory store, with targets that reply, lag or fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn ring(nodes: u64) -> Arc<Ring> {
     Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3))
 }
 
-/// Names of keys that node 1 is, or is not, a replica of among `nodes`.
+/// Keys of which node 1 is (or is not) a replica, in a ring of `nodes` nodes.
 fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
     let ring = ring(nodes);
     (0..)
@@ -33,13 +33,13 @@ fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(WALL << 16 | hlc), node: 9 }
 }
 
-/// A handoff over a store, and targets that hold what they were given.
+/// A [`Replay`], its store, and the records that each target has received.
 struct World {
     handoff: Replay,
     store: Store,
     now: Now,
     held: BTreeMap<NodeId, BTreeMap<Vec<u8>, Record>>,
-    /// Hand-overs that were asked for and have not ended.
+    /// Replays in flight.
     open: Vec<(NodeId, Hint)>,
     other: Vec<Effect>,
     page_limit: usize,
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// This node stores a row, with hints for `targets`.
+    /// Stores a row locally, with hints for `targets`.
     fn write(&self, key: &str, hlc: u64, targets: &[NodeId]) {
         let row = Row {
             key: KeyRef::new(0, key.as_bytes()),
@@ -126,7 +126,7 @@ impl World {
         }
     }
 
-    /// Ends the oldest open hand-over.
+    /// Completes the oldest replay in flight.
     fn end(&mut self, is_acknowledged: bool) {
         let (target, hint) = self.open.remove(0);
         let record = is_acknowledged.then(|| self.store.read(hint.key()).unwrap());
@@ -142,7 +142,7 @@ impl World {
         self.now.wall = UnixMillis(self.now.wall.0 + ms);
     }
 
-    /// Steps and acknowledges everything, for so many rounds of 10 ms.
+    /// Runs `rounds` steps of 10 ms, acknowledging every replay.
     fn run(&mut self, rounds: usize) {
         for _ in 0..rounds {
             self.wait(10);
@@ -200,7 +200,7 @@ fn a_row_missed_during_its_replay_is_replayed_again() {
     world.wait(10);
     world.step();
     world.step();
-    // The target has the first row; the second is missed before the hint is removed.
+    // The target has the first row, and misses the second before the hint is deleted.
     world.end(true);
     world.write("a", 2, &[NodeId(2)]);
     world.step();
@@ -226,7 +226,7 @@ fn the_rate_bounds_all_targets_together_and_each_by_its_share() {
     }
     let status = world.handoff.status(world.now, &world.store.hint_stats());
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
-    // Of three members the other two share the node's rate.
+    // In a cluster of three, the other two members split the node's rate.
     world.handoff.set_ring(ring(3));
     let before: usize = world.held.values().map(BTreeMap::len).sum();
     world.run(200);
@@ -303,7 +303,7 @@ fn foreign_rows_are_forgotten_once_every_owner_has_them_and_own_rows_stay() {
     assert_eq!(world.store.hint_counts().forgotten, 1);
 }
 
-/// A coordinator may yet ask for a hint of a row: for a replica that stays silent.
+/// A coordinator may still request a hint for the row, on behalf of an unresponsive replica.
 #[test]
 fn rows_kept_for_others_are_replayed_only_when_they_have_settled() {
     let mut world = World::settling(8, Duration::from_secs(10));
@@ -317,7 +317,7 @@ fn rows_kept_for_others_are_replayed_only_when_they_have_settled() {
     world.write(&foreign[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.held[&NodeId(2)].len(), world.pending()), (2, 1), "the first has settled");
-    // It is kept anew, so it must settle anew.
+    // The hint is stored again, which restarts its delay.
     world.write(&foreign[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending(), 1);
@@ -405,7 +405,7 @@ fn a_link_that_comes_and_goes_is_tried_ever_more_rarely() {
     world.write("k", 1, &[target]);
     let mut tries = Vec::new();
     for second in 0..120 {
-        // Up again each second; whatever is sent then is lost with the link.
+        // The link comes up every second, and drops whatever is sent on it.
         world.handoff.peer_up(target);
         world.step();
         world.step();
@@ -431,8 +431,8 @@ fn a_link_that_comes_and_goes_is_tried_ever_more_rarely() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Writes, failures, targets that come and go, in any order: in the end every target has the newest row of every key
-    /// it missed, no hint is left, and at no time has a hint gone whose row the target lacked.
+    /// For any order of writes, failures and target restarts: every target eventually has the newest row of
+    /// each key that it missed, no hint remains, and no hint is ever deleted while its target lacks the row.
     #[test]
     fn every_target_gets_everything_whatever_happens(
         script in prop::collection::vec((0..10u8, 0..12u64, 2..5u64), 1..120),

@@ -1,5 +1,5 @@
-//! Reading messages: bytes from a peer give a message or an error, never a panic, and nothing is allocated that
-//! the bytes received do not pay for.
+//! Message decoding. Bytes from a peer yield a message or an error, never a panic, and allocations are
+//! bounded by the number of bytes received.
 
 use gyre_storage::siblings::SiblingSet;
 use gyre_storage::{
@@ -22,14 +22,14 @@ use crate::transaction::{Members, TransactionId};
 use crate::wire::{self, Malformed};
 
 impl<'a> Message<'a> {
-    /// Reads the message that `bytes` is, all of it.
+    /// Decodes one message, which must occupy all of `bytes`.
     pub fn decode(bytes: &'a [u8]) -> Result<Message<'a>, DecodeError> {
         let mut reader = Reader { bytes };
         let message = reader.message()?;
         if reader.bytes.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
     }
 
-    /// The request that a message makes which begins with `bytes`, if it is one that may be long.
+    /// The request ID of the message that starts with `bytes`, if it is a kind of request that may be large.
     pub fn question_in(bytes: &[u8]) -> Option<RequestId> {
         Message::request_in(
             bytes,
@@ -45,7 +45,7 @@ impl<'a> Message<'a> {
         )
     }
 
-    /// The request that a message answers which begins with `bytes`, if it is one that may be long.
+    /// The request ID of the message that starts with `bytes`, if it is a kind of reply that may be large.
     pub fn answered_in(bytes: &[u8]) -> Option<RequestId> {
         Message::request_in(bytes, &[kind::FOUND, kind::MODIFIED, kind::SCANNED, kind::TOLD])
     }
@@ -55,13 +55,13 @@ impl<'a> Message<'a> {
         rest.first_chunk().map(|request| RequestId(u64::from_le_bytes(*request)))
     }
 
-    /// Whether `bytes`, if they are a message, are a [`Message::Ping`] or [`Message::Pong`].
+    /// Whether `bytes` start with the kind of a [`Message::Ping`] or [`Message::Pong`].
     pub fn is_about_clocks(bytes: &[u8]) -> bool {
         matches!(bytes.first(), Some(&(kind::PING | kind::PONG)))
     }
 }
 
-/// What is left of a message.
+/// The unread remainder of a message.
 struct Reader<'a> {
     bytes: &'a [u8],
 }
@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// A row, and the nodes that miss it.
+    /// Reads a row and its hint targets.
     fn row(&mut self) -> Result<(Row<'a>, HintTargets<'a>), DecodeError> {
         let flags = self.u8()?;
         let key = self.key()?;
@@ -213,7 +213,7 @@ impl<'a> Reader<'a> {
                 (Cell::Patch, Body::Value(patch))
             }
             string => {
-                // Whatever else is set stands above the form's bits then, and makes them no form.
+                // The rotation moves any other flag above the form's bits, which yields an invalid form code.
                 let form = Form::of_code((string & !flag::EXPIRY).rotate_right(flag::FORM_SHIFT));
                 (Cell::Register, Body::string(self.rest(), form.ok_or(DecodeError::Malformed)?))
             }
@@ -230,7 +230,7 @@ impl<'a> Reader<'a> {
         read(&mut reader).ok().filter(|_| reader.end().is_ok()).ok_or(DecodeError::Malformed)
     }
 
-    /// At least one: the flag says so.
+    /// Reads the hint targets. The flag promises at least one.
     fn hint_targets(&mut self) -> Result<HintTargets<'a>, DecodeError> {
         let count = usize::from(self.u8()?);
         let (ids, _) = self.take(count * 8)?.as_chunks::<8>();
@@ -285,7 +285,7 @@ impl<'a> Reader<'a> {
         Ok(counts)
     }
 
-    /// Changes to the end of the message.
+    /// Reads change log entries up to the end of the message.
     fn changes(&mut self) -> Result<Changes, DecodeError> {
         let (next, is_known) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
@@ -305,13 +305,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Keys to the end of the message: each takes some bytes of it.
+    /// Reads keys up to the end of the message. Each consumes input, which bounds the allocation.
     fn live_keys(&mut self) -> Result<Vec<LiveKey>, DecodeError> {
         let mut keys = Vec::new();
         while !self.bytes.is_empty() {
             let (name, digest) = (self.sized()?.to_vec(), self.u64()?);
             let expiry = self.option()?.map(UnixMillis);
-            // The kind of no collection stands for none.
+            // `Kind::Head` is not a collection kind, and encodes `None`.
             let kind = Kind::of_code(self.u8()?).filter(|kind| *kind != Kind::Head);
             keys.push(LiveKey { name, digest, expiry, kind });
         }

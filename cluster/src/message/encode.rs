@@ -1,4 +1,4 @@
-//! Writing messages.
+//! Message encoding.
 
 use gyre_storage::{Body, Cell, Change, Extent, Form, KeyCount, KeyRef, LiveKey, Row, Version};
 
@@ -173,7 +173,7 @@ impl Message<'_> {
         }
     }
 
-    /// What follows the head: the message's value, record or document; empty for the others.
+    /// The bytes after the head: the message's value, record or opaque payload. Empty for other messages.
     pub fn tail(&self) -> &[u8] {
         match self {
             Message::Apply { row, .. } | Message::Change { row, .. } => match row.body {
@@ -203,7 +203,7 @@ impl Message<'_> {
     }
 }
 
-/// Flags and row, without a value or siblings, which are the message's tail.
+/// Writes the flags and the row, except for its value or sibling set, which is the message's tail.
 fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
     let body = match row.body {
         _ if row.cell == Cell::Patch => flag::PATCH,
@@ -289,13 +289,13 @@ fn put_key(out: &mut Vec<u8>, key: &KeyRef<'_>) {
     }
 }
 
-/// Length and bytes.
+/// Writes length-prefixed bytes.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&length(bytes).to_le_bytes());
     out.extend_from_slice(bytes);
 }
 
-/// Lengths fit 30 bits: keys are bounded far below (`proto-max-bulk-len`).
+/// Lengths fit in 30 bits, because `proto-max-bulk-len` limits keys to far less.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }

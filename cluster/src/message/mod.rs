@@ -1,9 +1,10 @@
-//! Peer messages: what nodes say to each other about keys, clocks and topology, and its encoding.
+//! The peer protocol: messages between nodes about keys, clocks and topology, and their encoding.
 //!
-//! A message is one byte of kind and then its fields; all integers are little-endian. Links put messages into
-//! frames ([`crate::frame`]) and know where each ends, so a message carries no length of its own and what may be
-//! long (a value, a record, a document) comes last and runs to the end. That lets a sender pass it on without
-//! copying it into the message: [`Message::encode_head`] writes everything before it, [`Message::tail`] is it.
+//! A message is one kind byte followed by its fields; all integers are little-endian. Links wrap messages in
+//! frames ([`crate::frame`]), which delimit them. A message therefore has no length field, and its
+//! potentially large part (a value, record or payload) comes last and runs to the end. A sender can transmit
+//! that part without copying it: [`Message::encode_head`] writes everything before it, and [`Message::tail`]
+//! returns it.
 //!
 //! | kind | message | fields |
 //! |---|---|---|
@@ -13,46 +14,47 @@
 //! | 5 | Found | request, record |
 //! | 6 | Digested | request, digest |
 //! | 7 | Repair | request, key, record |
-//! | 8 | Modify | request, deadline, asked at, is taken over 0 ∣ 1, read level, write level and mode, key, modify |
+//! | 8 | Modify | request, deadline, request time, former primary or 0, read level, write level and mode, key, modify |
 //! | 9 | Modified | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
 //! | 10 | Failed | request, reason, needed, alive or acked |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
-//! | 12 | Scanned | request, next, { key, digest, expiry } |
+//! | 12 | Scanned | request, next, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
 //! | 14 | Counted | request, { keys, expiring, ttl_ms } by database |
 //! | 15, 16 | ClockRead, ClockReply | request, [clock] |
-//! | 17, 18 | Horizon, HorizonSet | request, [database, version] |
-//! | 19, 20 | Topology, Forming | the document |
+//! | 17, 18 | `Horizon`, `HorizonSet` | request, [first database, last database, flush version] |
+//! | 19, 20 | Topology, Forming | payload |
 //! | 21 | Ping | nonce |
 //! | 22 | Pong | nonce, then nothing or: wall clock u64, time: option of u64 |
-//! | 23 | Gossip | the step |
+//! | 23 | Gossip | payload |
 //! | 24 | KeepHint | target, version missed, key |
-//! | 25 | Exchange | the step |
+//! | 25 | Exchange | payload |
 //! | 27 | Underway | request |
 //! | 28 | Routed | epoch |
-//! | 29 | Overtaken | request, by a change 0 ∣ 1 |
-//! | 30 | Change | request, asked at, digest, holds 0 ∣ 1, is strict 0 ∣ 1, then from its flags on as Apply |
-//! | 31 | Apart | request |
-//! | 32 | Held | request, the receiver's own |
-//! | 33 | Settle | request, that of Held, is decided 0 ∣ 1 |
-//! | 34 | TakeOver | hash of a key, asked at |
+//! | 29 | `Overtaken` | request, by a read-modify-write 0 ∣ 1 |
+//! | 30 | `Change` | request, request time, expected digest, two-phase 0 ∣ 1, is strict 0 ∣ 1, then as Apply from the flags on |
+//! | 31 | `Apart` | request |
+//! | 32 | `Held` | request, the replica's ID for the prepared row |
+//! | 33 | `Settle` | request, the ID from `Held`, commit 0 ∣ 1 |
+//! | 34 | `TakeOver` | key hash, request time |
 //! | 35 | Closing | |
-//! | 36 | AskChanges | asked at, process, from |
-//! | 37 | Changes | asked at, process, next, 0 ∣ 1, { database, key, version } |
-//! | 40 | Purge | the statement |
-//! | 41 | Decide | the step |
-//! | 42 | Used | { hash of a key, reads } |
+//! | 36 | AskChanges | request time, process, from |
+//! | 37 | Changes | request time, process, next, 0 ∣ 1, { database, key, version } |
+//! | 40 | Purge | payload |
+//! | 41 | Decide | payload |
+//! | 42 | Used | { key hash, reads } |
 //! | 43, 44 | Prepare, Prepared | request, [the intent] |
 //! | 45 | Cancel | request, transaction |
-//! | 46 | Paxos | request, transaction, the step, 0 ∣ 1 members |
-//! | 47 | Voted | request, the reply |
+//! | 46 | Paxos | request, transaction, Paxos request, 0 ∣ 1 members |
+//! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
-//! | 50 | Channels | request, the step |
-//! | 51 | Told | request, the answer |
-//! | 52 | Run | request, the commands |
+//! | 50 | Channels | request, payload |
+//! | 51 | `Told` | request, reply |
+//! | 52 | Run | request, commands |
 //!
-//! A key is its database (1 byte), its length (4 bytes), its bytes, and the places of the elements that are asked for, if it names some. Kinds are never reused. A node meets kinds
-//! it does not know while a cluster is upgraded node by node: [`DecodeError::UnknownKind`] tells them from damage.
+//! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, for a projection, the
+//! requested element IDs. Kinds are never reused. During a rolling upgrade a node may receive unknown kinds,
+//! which [`DecodeError::UnknownKind`] distinguishes from corruption.
 
 mod decode;
 mod encode;
@@ -71,24 +73,24 @@ use crate::topology::Databases;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
 use crate::transaction::{Members, TransactionId};
 
-/// Names a request in its answer. Chosen by the asking node and meaningless to the answering one;
-/// [`RequestId::NONE`] wants no answer.
+/// Correlates a reply with its request. The sender chooses it, and it is opaque to the receiver.
+/// [`RequestId::NONE`] requests no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
 impl RequestId {
-    /// No answer is wanted.
+    /// No reply is expected.
     pub const NONE: RequestId = RequestId(0);
 }
 
-/// The levels of a connection and of a read-modify-write: of what it reads, and of what it writes.
+/// The read and write consistency levels of a connection or a read-modify-write (RMW).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Levels {
-    /// How many replicas its read asks.
+    /// How many replicas must reply to a read.
     pub read: Consistency,
-    /// How many replicas its write must reach.
+    /// How many replicas must acknowledge a write.
     pub write: Consistency,
-    /// Whether stand-ins count, for both.
+    /// Whether fallbacks count toward both quorums.
     pub quorums: Quorums,
 }
 
@@ -110,7 +112,8 @@ impl From<(Consistency, Consistency)> for Levels {
     }
 }
 
-/// The nodes that miss a row: whoever stores it keeps a hint for each. At most [`PLACES_MAX`], usually none.
+/// The nodes that miss a row; the node that stores the row also stores a hint for each. At most
+/// [`PLACES_MAX`], usually none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintTargets<'a>(&'a [[u8; 8]]);
 
@@ -118,17 +121,17 @@ impl<'a> HintTargets<'a> {
     /// No node misses the row.
     pub const NONE: HintTargets<'static> = HintTargets(&[]);
 
-    /// The nodes whose ids these are, little-endian; `None` if there are more than may be.
+    /// Wraps little-endian node IDs. Returns `None` if there are more than [`PLACES_MAX`].
     pub fn new(ids: &'a [[u8; 8]]) -> Option<HintTargets<'a>> {
         (ids.len() <= PLACES_MAX).then_some(HintTargets(ids))
     }
 
-    /// The nodes.
+    /// Iterates over the targets.
     pub fn iter(self) -> impl Iterator<Item = NodeId> + 'a {
         self.0.iter().map(|id| NodeId(u64::from_le_bytes(*id)))
     }
 
-    /// Whether there is none.
+    /// Whether there are no targets.
     pub fn is_empty(self) -> bool {
         self.0.is_empty()
     }
@@ -138,43 +141,46 @@ impl<'a> HintTargets<'a> {
     }
 }
 
-/// Why a replica did not do what it was asked.
+/// The reason why a replica did not complete a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Its store failed.
+    /// The replica's store failed.
     Storage,
-    /// The key has a large collection, which is not in memory, or too large to be sent for every read. Whoever names elements, or waits, is served.
+    /// The key is a large collection that is not in memory, or is too large to send for every read. A request
+    /// for specific elements, or one that waits for the whole key, is served.
     Large,
-    /// It has too much in flight; it has done nothing.
+    /// The replica has too many operations in flight. Nothing was applied.
     Overloaded,
-    /// Somebody else is changing a key; it has done nothing.
+    /// Another operation is modifying a key. Nothing was applied.
     Busy,
-    /// It holds the intent of a transaction whose outcome it cannot learn; it has done nothing.
+    /// The replica holds the intent of a transaction whose outcome it cannot learn. Nothing was applied.
     InDoubt,
-    /// By its own ring it is no replica of the key, or the request came too late; it has done nothing.
+    /// By its own ring, the node is not a replica of the key, or the request arrived too late. Nothing was
+    /// applied.
     NotReplica,
-    /// As primary of a read-modify-write it saw too few replicas alive; it has done nothing.
+    /// The primary of an RMW saw too few live replicas. Nothing was applied.
     Unavailable {
-        /// How many must be.
+        /// How many replicas must be alive.
         needed: u8,
         alive: u8,
     },
-    /// Its disk has no room, or as primary of a read-modify-write it saw too few replicas whose disks have; it has done nothing.
+    /// The replica's disk is full, or the primary of an RMW saw too few replicas with free space. Nothing was
+    /// applied.
     DiskFull {
-        /// How many must have.
+        /// How many replicas must have free space.
         needed: u8,
         taking: u8,
     },
-    /// As primary of a read-modify-write it got too few answers; the write may have been applied.
+    /// The primary of an RMW received too few replies. The write may have been applied.
     Timeout {
-        /// How many must answer.
+        /// How many replicas must reply.
         needed: u8,
         acked: u8,
     },
 }
 
 impl Reason {
-    /// There was no room for a row.
+    /// The local store had no free space for a row.
     pub const NO_ROOM: Reason = Reason::DiskFull { needed: 1, taking: 0 };
 }
 
@@ -186,9 +192,9 @@ pub struct ScanRange {
     pub from: u64,
     /// The first position prefix past the range.
     pub end: u64,
-    /// About how many keys a page may have: it ends with the group of equal prefixes that reaches this.
+    /// The approximate key limit of a page. The page ends after the group of equal prefixes that reaches it.
     pub keys_max: u32,
-    /// About how many bytes of keys and records a page may have, likewise.
+    /// The approximate limit on the bytes of keys and records in a page, applied in the same way.
     pub bytes_max: u32,
 }
 
@@ -199,45 +205,47 @@ pub enum Message<'a> {
     Apply {
         request: RequestId,
         row: Row<'a>,
-        /// Replicas that miss the row: the receiver keeps a hint for each, in the same batch.
+        /// Replicas that miss the row. The receiver stores a hint for each, in the same batch.
         hints: HintTargets<'a>,
     },
     /// The row, or the repair, is in the store, as durable as its fsync policy makes it.
     Applied { request: RequestId },
-    /// The same, of a row that was applied; but the key may have held a newer string by then.
+    /// Like `Applied`, but the row may be superseded: the key may already have had a newer string.
     Overtaken {
         request: RequestId,
-        /// What is newer may be a read-modify-write that has not seen the row.
+        /// Whether the newer write may be an RMW that has missed the row.
         by_change: bool,
     },
-    /// Store this row of a read-modify-write if the record of its key is what that was made from, and nothing newer than the row is
-    /// known. Answered by [`Message::Applied`], [`Message::Apart`] or [`Message::Failed`].
+    /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and no newer
+    /// version is known. Answered by [`Message::Applied`], [`Message::Apart`] or [`Message::Failed`].
     Change {
         request: RequestId,
-        /// When the change was asked for: by [`Message::Modify`], or if by a client of the sender, the clock of the row.
+        /// When the RMW was requested: the time in its [`Message::Modify`] or, for the sender's own client,
+        /// the row's timestamp.
         asked_at: Hlc,
-        /// The digest of that record.
+        /// The expected digest: that of the record from which the row was computed.
         made_from: u64,
-        /// Whether it is to be kept until a [`Message::Settle`] says that it is decided. Then the answer is [`Message::Held`].
+        /// Whether to only prepare the row until a [`Message::Settle`] commits it. The reply is then
+        /// [`Message::Held`].
         holds: bool,
         quorums: Quorums,
         row: Row<'a>,
     },
-    /// It is another record, and nothing was stored.
+    /// Conflict: the record does not have the expected digest, and nothing was stored.
     Apart { request: RequestId },
-    /// The row is kept, and its key locked, for a while.
+    /// The row is prepared and its key locked, for a limited time.
     Held {
         request: RequestId,
-        /// What the [`Message::Settle`] is to name.
+        /// The ID by which the [`Message::Settle`] must refer to the row.
         held: RequestId,
     },
-    /// The row of a [`Message::Held`] is decided, and to be stored: answered by [`Message::Applied`] or [`Message::Failed`]. Or it is to be
-    /// dropped, and nothing answered.
+    /// Commit or abort the prepared row of a [`Message::Held`]. A commit is answered by [`Message::Applied`]
+    /// or [`Message::Failed`]; an abort is not answered.
     Settle { request: RequestId, held: RequestId, is_decided: bool },
     /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction only reads. Answered by
     /// [`Message::Prepared`], by [`Message::Apart`] if a key has changed, or by [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
-    /// The keys are as the transaction has read them, and stay so until it is decided.
+    /// The keys are unchanged since the transaction read them, and remain so until it is decided.
     Prepared { request: RequestId },
     /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not answered.
     Cancel { request: RequestId, transaction: TransactionId },
@@ -253,8 +261,9 @@ pub enum Message<'a> {
     Voted { request: RequestId, reply: PaxosReply },
     /// Delete the record of a transaction: no node needs its decision any more. Not answered.
     Forget { transaction: TransactionId },
-    /// Send the record of this key, or as much of it as it [asks for](gyre_storage::Extent). Answered by [`Message::Found`] or
-    /// [`Message::Failed`]. The `level` of the read says whether it waits for the intents of transactions.
+    /// Send the record of this key, or the [requested projection](gyre_storage::Extent). Answered by
+    /// [`Message::Found`] or [`Message::Failed`]. The `level` determines whether the read waits for the
+    /// intents of transactions.
     Read { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The record of a key.
     Found {
@@ -278,36 +287,39 @@ pub enum Message<'a> {
         /// The rows, as a record.
         record: Record,
     },
-    /// Do this read-modify-write as the key's primary. Answered by [`Message::Modified`] or [`Message::Failed`].
+    /// Execute this RMW as the key's primary. Answered by [`Message::Modified`] or [`Message::Failed`].
     Modify {
         request: RequestId,
         key: KeyRef<'a>,
-        /// When the sender will have given up: nothing is begun later. By the time that the members go by.
+        /// When the sender stops waiting, in the members' agreed time. The receiver does not start the RMW
+        /// after that.
         deadline: UnixMillis,
-        /// The sender's clock as it began.
+        /// The sender's clock when the RMW was requested.
         asked_at: Hlc,
-        /// After a failover, the unresponsive primary that was asked then. It may have executed the command.
+        /// After a failover, the unresponsive previous primary, which may have executed the command.
         former_primary: Option<NodeId>,
         /// The levels of its read and its write.
         levels: Levels,
         modify: Modify<'a>,
     },
-    /// Accept no more changes that were asked for until `asked_at`, of keys with this hash: another replica than was asked first leads
-    /// them. Not answered.
+    /// Primary failover: from now on, reject the RMWs requested up to `asked_at` on keys with this hash. Not
+    /// answered.
     TakeOver { key_hash: u64, asked_at: Hlc },
-    /// The sender ends this link. It has not begun, nor will, any [`Message::Modify`] that it has not answered by now.
+    /// Graceful shutdown of this link. The sender has not started, and will not start, any
+    /// [`Message::Modify`] that it has not answered yet.
     Closing,
-    /// How a read-modify-write ended.
+    /// The outcome of an RMW.
     Modified {
         request: RequestId,
         /// How far its row is replicated; `None` if it wrote nothing.
         receipt: Option<Receipt>,
-        /// Its reply, or why what it read refused it.
+        /// The reply, or the error that the key's record caused.
         result: Result<ModifyReply, ModifyError>,
     },
-    /// The request waits behind others, which do get done, or for the disk, which takes writes: it is answered later.
+    /// Progress notice: the request is queued behind others or waits for the disk, and these are making
+    /// progress. The reply follows later.
     Underway { request: RequestId },
-    /// The request was not done.
+    /// The request failed.
     Failed { request: RequestId, reason: Reason },
     /// Send one page of the live keys in this range. Answered by [`Message::Scanned`].
     Scan {
@@ -323,82 +335,84 @@ pub enum Message<'a> {
     },
     /// Count the live keys of these slots. Answered by [`Message::Counted`].
     Count { request: RequestId, slots: SlotSet },
-    /// How many live keys there are.
+    /// The number of live keys.
     Counted {
         request: RequestId,
-        /// By database number; further databases have none.
+        /// Indexed by database number; later databases have no keys.
         counts: Vec<KeyCount>,
     },
     /// Send your clock. Answered by [`Message::ClockReply`].
     ClockRead { request: RequestId },
-    /// The sender's clock, after every version it has stamped or seen.
+    /// The sender's clock, which is past every version that it has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
     /// Delete every row of `databases` up to `version`. Answered by [`Message::HorizonSet`].
     Horizon {
         request: RequestId,
         databases: Databases,
-        /// The deletion horizon.
+        /// The flush version.
         version: Version,
     },
-    /// The deletion horizon is durable.
+    /// The flush version is durable.
     HorizonSet { request: RequestId },
     /// The sender's topology document ([`crate::topology`]). For the shell, not for the coordinator.
     Topology { bytes: &'a [u8] },
-    /// A step of cluster formation ([`crate::forming`]). For the shell, not for the coordinator.
+    /// A cluster bootstrap message ([`crate::forming`]). For the shell, not for the coordinator.
     Forming { bytes: &'a [u8] },
-    /// A step of gossip ([`crate::gossip`]). For the shell, not for the coordinator.
+    /// A gossip message ([`crate::gossip`]). For the shell, not for the coordinator.
     Gossip { bytes: &'a [u8] },
-    /// A step of repair ([`crate::repair`]). For the shell, not for the coordinator.
+    /// A message of an anti-entropy session ([`crate::repair`]). For the shell, not for the coordinator.
     Exchange { bytes: &'a [u8] },
-    /// What a replica says about purging ([`crate::purge`]). For the shell, not for the coordinator.
+    /// A replica's tombstone GC status ([`crate::purge`]). For the shell, not for the coordinator.
     Purge { bytes: &'a [u8] },
-    /// A step of deciding how the ring changes ([`crate::decide`]). For the shell, not for the coordinator.
+    /// A Paxos message about a ring transition ([`crate::decide`]). For the shell, not for the coordinator.
     Decide { bytes: &'a [u8] },
-    /// Which keys that you lead were read at my place ([`crate::evict`]). For the shell, not for the coordinator.
+    /// The sender's reads of keys whose primary is the receiver ([`crate::evict`]). For the shell, not for
+    /// the coordinator.
     Used { bytes: &'a [u8] },
-    /// Which keys have changed at your place? Answered by [`Message::Changes`].
+    /// Send the keys that have changed on your node. Answered by [`Message::Changes`].
     AskChanges {
-        /// By the clock of the sender, and named in the answer.
+        /// The time of the request by the sender's clock, echoed in the reply.
         asked_at: MonoMicros,
-        /// The process that has told the number.
+        /// The process that issued the sequence number `from`.
         process: u64,
-        /// The number of the first change that the sender has not heard of.
+        /// The sequence number of the first change that the sender has not received.
         from: u64,
     },
-    /// What has changed.
+    /// The keys that have changed.
     Changes {
         asked_at: MonoMicros,
-        /// This process, whose numbers these are.
+        /// The sender's process, to which the sequence numbers belong.
         process: u64,
         changes: Changes,
     },
-    /// A step of publish and subscribe ([`crate::channels`]). For the shell, not for the coordinator. Answered by [`Message::Told`], unless the
-    /// request is [`RequestId::NONE`].
+    /// A pub/sub message ([`crate::channels`]). For the shell, not for the coordinator. Answered by
+    /// [`Message::Told`], unless the request is [`RequestId::NONE`].
     Channels { request: RequestId, bytes: &'a [u8] },
     /// Run these commands as one transaction, for a client of the sender. For the shell, not for the coordinator. Answered by [`Message::Told`].
     Run { request: RequestId, bytes: &'a [u8] },
-    /// The answer to one of these.
+    /// The reply to a [`Message::Channels`] or a [`Message::Run`].
     Told { request: RequestId, bytes: &'a [u8] },
-    /// Are you there? For the shell, not for the coordinator.
+    /// A liveness probe. For the shell, not for the coordinator.
     Ping {
-        /// Comes back in the answer.
+        /// Echoed in the reply.
         nonce: u64,
     },
-    /// I am, and so late is it here.
+    /// The reply to a ping, with the sender's time.
     Pong {
         /// The nonce of the ping.
         nonce: u64,
         /// The sender's clock; `None` from a node of an older version.
         reading: Option<ClockReading>,
     },
-    /// Whatever the sending worker asks by this link goes by the plan of this epoch, or a later one.
+    /// All further requests of the sending worker on this link are routed by the plan of this epoch or a
+    /// later one.
     Routed {
         /// The epoch ([`crate::topology::Plan::routed_since`]).
         epoch: u64,
     },
-    /// Keep a hint: `target` misses a row of this key that you have. Not answered.
+    /// Store a hint: `target` missed a row of this key that the receiver has. Not answered.
     KeepHint {
-        /// The node that misses it.
+        /// The node that missed the row.
         target: NodeId,
         key: KeyRef<'a>,
         missed: Version,
@@ -406,7 +420,7 @@ pub enum Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The key that is read at once to serve the message. (A read-modify-write puts its read off.)
+    /// The key that is read immediately to serve the message. An RMW defers its read, so it has none.
     pub fn key_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
@@ -414,7 +428,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The request, if the message is one.
+    /// The request ID, if the message is a request.
     #[must_use]
     pub fn question(&self) -> Option<RequestId> {
         match self {
@@ -435,22 +449,22 @@ impl<'a> Message<'a> {
     }
 }
 
-/// What a node says of its clock, in microseconds since the Unix epoch.
+/// A node's clock reading, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// Its wall clock.
     pub wall_us: u64,
-    /// The time that it stamps by ([`crate::clock::agreement`]), once it has one.
+    /// The agreed time from which it assigns versions ([`crate::clock::agreement`]), once it has one.
     pub time_us: Option<u64>,
 }
 
-/// Why bytes are not a message.
+/// The reason why bytes could not be decoded as a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// A kind this node does not know: skip it, the sender may be of a newer version.
+    /// The kind is unknown. Skip the message: the sender may run a newer version.
     #[error("unknown message kind {0}")]
     UnknownKind(u8),
-    /// The bytes are damaged or hostile: close the link.
+    /// The bytes are corrupt or malicious. Close the link.
     #[error("malformed message")]
     Malformed,
 }
@@ -506,10 +520,10 @@ pub(crate) mod kind {
     pub(crate) const RUN: u8 = 52;
 }
 
-/// In the length of a key: how much of it is wanted.
+/// Flags in the length field of a key that select the projection.
 pub(crate) mod extent {
     pub(crate) const READY: u32 = 1 << 30;
-    /// The places follow the key.
+    /// The element IDs follow the key.
     pub(crate) const PLACES: u32 = 1 << 31;
 }
 
@@ -522,7 +536,7 @@ pub(crate) mod flag {
     pub(crate) const SIBLINGS: u8 = 32;
     /// The two highest bits are the form of a value.
     pub(crate) const FORM_SHIFT: u32 = 6;
-    /// No form: it is a patch.
+    /// The form code that marks an element patch instead of a form.
     pub(crate) const PATCH: u8 = 192;
 }
 

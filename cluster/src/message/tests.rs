@@ -1,4 +1,4 @@
-//! Messages survive the wire, and no bytes hurt the decoder.
+//! Messages round-trip through the encoding, and no input makes the decoder panic.
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet, VersionVector};
 use gyre_storage::{
@@ -58,7 +58,7 @@ fn record() -> impl Strategy<Value = Record> {
     })
 }
 
-/// An encoded set of one value.
+/// An encoded sibling set with one value.
 fn set(actor: u64, value: &[u8]) -> Vec<u8> {
     let mut set = SiblingSet::default();
     set.put(Sibling::new(Dot { event: 7, actor }, None, value));
@@ -71,7 +71,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..40)
 }
 
-/// What messages are made of; [`with_message`] makes one of it.
+/// The generated fields from which [`with_message`] builds a message.
 type Parts = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
 
 fn parts() -> impl Strategy<Value = Parts> {

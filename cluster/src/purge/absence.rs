@@ -1,21 +1,26 @@
-//! Who has been away for longer than the grace period, so that the others purge without it.
+//! Member expiry: detects members that have been down for longer than the grace period, so that tombstone GC
+//! can proceed without them.
 //!
-//! Each node keeps account of how long it has seen each member down, and saves that now and then. Time counts only while
-//! the node runs and a majority of the members is up beside it: that a whole cluster was switched off, or this node cut
-//! off, is nobody's absence. A member that is seen up, or has started again, begins anew. Whom a node has seen down for
-//! longer than the grace period it names in gossip ([`Absences::votes`]).
+//! Each node tracks how long it has observed each member to be down, and persists that periodically. Downtime
+//! accrues only while the observer runs and sees a majority of the members up, so neither a shutdown of the
+//! whole cluster nor the isolation of the observer counts. It resets when the member is seen up or has
+//! restarted. Once a member's downtime exceeds the grace period, the observer gossips a vote against it
+//! ([`Absences::votes`]).
 //!
-//! A member's data lapses ([`Topology::lapse`](crate::topology::Topology::lapse)) when
+//! A member expires ([`Topology::lapse`](crate::topology::Topology::lapse)) when all of the following hold:
 //!
-//! - *every other* member that has not lapsed is up and names it. Purging cannot go on while another one is down, so
-//!   there is nothing to be gained by asking fewer; and a member that has seen it lately stands up for it;
-//! - they are a majority of all members, so that of the two sides of a broken network only one can come to that;
-//! - no other replica of any of its slots has lapsed, and all of them have looked at what they keep for others since they
-//!   started (a node that has come back empty has not, until it has compared all its slots with all their replicas). So a
-//!   slot loses one replica at a time, as if it had lost a disk, and is whole again before it may lose the next;
-//! - each of its slots has another replica.
+//! - *Every other* unexpired member is up and votes for the expiry. Tombstone GC cannot proceed while another
+//!   member is down, so a smaller quorum would gain nothing, and any member that has seen the node recently
+//!   has a veto.
+//! - The voters are a majority of all members, so only one side of a network partition can expire a member.
+//! - No other replica of any of its slots is expired, and all of them have computed their retention floor
+//!   since they started. (A node that returned empty does so only after anti-entropy has covered all of its
+//!   slots with all of their replicas.) A slot thus loses one replica at a time, as with a disk failure, and
+//!   is fully replicated again before it can lose the next.
+//! - Each of its slots has another replica.
 //!
-//! It is a pure core: the shell tells it who is up, saves its account, and carries out what it decides.
+//! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
+//! effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,43 +32,46 @@ use crate::ring::Ring;
 use crate::time::MonoMicros;
 use crate::wire::{Malformed, Reader, put_count};
 
-/// Members named at a time.
+/// Maximum number of members that a node votes to expire at a time.
 pub const VOTES_MAX: usize = 16;
-/// More than this between two steps counts as this much: the node was frozen, and has seen nothing.
+/// Cap on the time counted between two steps. A longer gap means that the process was frozen and observed
+/// nothing.
 const STEP_MAX: Duration = Duration::from_secs(10);
-/// The account is saved after this part of the grace period, no oftener than that: so much is forgotten in a crash.
+/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_EVERY_MIN`. A crash
+/// loses up to one interval.
 const SAVE_PARTS: u32 = 72;
 const SAVE_EVERY_MIN: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
-/// Absences in an account.
+/// Maximum number of entries in the persisted record.
 const ABSENCES_MAX: usize = crate::topology::MEMBERS_MAX;
 
-/// "I have seen this member, of this incarnation, down for longer than the grace period."
+/// A vote to expire a member: the voter has observed this incarnation to be down for longer than the grace
+/// period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Vote {
     pub member: NodeId,
-    /// Its latest incarnation that is known.
+    /// The member's latest known incarnation.
     pub incarnation: u64,
 }
 
-/// What is seen of another member.
+/// The observed state of another member.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub is_up: bool,
-    /// Its latest incarnation, as the topology document has it.
+    /// Its latest incarnation in the topology document.
     pub incarnation: u64,
-    /// Whether it knows what it keeps for others, and so has all that it should.
+    /// Whether it has published a retention floor, which implies that its data is complete.
     pub is_whole: bool,
-    /// Whom it names.
+    /// Its expiry votes.
     pub votes: Vec<Vote>,
 }
 
-/// What the shell shall do.
+/// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AbsenceEffect {
-    /// Save the account.
+    /// Persist the encoded downtimes.
     Save(Vec<u8>),
-    /// The member's data lapses: change the document.
+    /// Mark the member as expired in the topology document.
     Lapse(Vote),
 }
 
@@ -73,7 +81,7 @@ struct Absence {
     away: Duration,
 }
 
-/// How long this node has seen each member down. See the [module](self).
+/// How long this node has observed each member to be down. See the [module](self).
 #[derive(Debug)]
 pub struct Absences {
     node: NodeId,
@@ -81,30 +89,30 @@ pub struct Absences {
     votes: Vec<Vote>,
     stepped_at: MonoMicros,
     saved_at: MonoMicros,
-    /// Who was in the account that was saved last.
+    /// The members in the last persisted record.
     saved: BTreeSet<NodeId>,
 }
 
 impl Absences {
-    /// The account of `node`, which goes on from what was `saved`.
+    /// Creates the tracker of `node`, resuming from the persisted record `saved`, if any.
     pub fn new(node: NodeId, saved: Option<&[u8]>, now: MonoMicros) -> Result<Absences, Malformed> {
         let absences = saved.map_or(Ok(BTreeMap::new()), decode)?;
         let saved = absences.keys().copied().collect();
         Ok(Absences { node, absences, votes: Vec::new(), stepped_at: now, saved_at: now, saved })
     }
 
-    /// Whom this node has seen down for longer than the grace period, as of the last step; at most [`VOTES_MAX`].
+    /// This node's expiry votes as of the last step; at most [`VOTES_MAX`].
     pub fn votes(&self) -> &[Vote] {
         &self.votes
     }
 
-    /// How long `member` has been seen down, if it is.
+    /// The observed downtime of `member`; `None` if it is not down.
     pub fn away(&self, member: NodeId) -> Option<Duration> {
         self.absences.get(&member).map(|absence| absence.away)
     }
 
-    /// Lets time pass. `seen` is of all other members of `ring`, `lapsed` who has lapsed already, `is_whole` whether this
-    /// node itself knows what it keeps for others.
+    /// Advances to `now`. `seen` covers all other members of `ring`, `lapsed` holds the members that have
+    /// already expired, and `is_whole` says whether this node has computed its own retention floor.
     pub fn step(
         &mut self,
         now: MonoMicros,
@@ -178,7 +186,8 @@ impl Absences {
     }
 }
 
-/// Whether all who are asked agree, and may: see the [module](self). This node itself does, as its vote shows.
+/// Whether the member may expire under the rules in the [module](self) documentation. This node's own consent
+/// is `vote` itself.
 fn may_lapse(vote: Vote, ring: &Ring, seen: &BTreeMap<NodeId, Seen>, lapsed: &BTreeSet<NodeId>) -> bool {
     let mut others = seen.iter().filter(|(member, _)| **member != vote.member && !lapsed.contains(member));
     let agree = others.all(|(_, other)| other.is_up && other.is_whole && other.votes.contains(&vote));

@@ -1,4 +1,4 @@
-//! How far horizons can move: what all replicas of a slot have reached.
+//! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,27 +14,28 @@ use crate::repair::Verified;
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 
-/// In how many leaps a horizon moves through the grace period.
+/// Number of increments in which a watermark advances per grace period.
 const LEAPS: u64 = 3;
-/// How many groups of neighbouring slots take turns.
+/// Number of groups of adjacent slots whose increments are staggered.
 const GROUPS: u64 = 64;
-/// How often is looked whether horizons can move: after this part of the grace period, within bounds.
+/// Watermarks are checked this many times per grace period, within the bounds below.
 const LOOK_PARTS: u32 = 100;
 const LOOK_EVERY_MIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(60);
-/// An exchange shows what had been stored so long before it began: longer than an increment that has read takes to be
-/// stored.
+/// An anti-entropy session is assumed to cover the rows stored this long before it started. This exceeds the
+/// time from an increment's read to its commit.
 const SETTLE: Duration = Duration::from_secs(20);
-/// Horizons keep away from what replicas have verified and members keep by this part of the grace period: so long a row
-/// may be on its way, because its coordinator or a replica was frozen, and still arrive before it is compared.
+/// Watermarks trail the verified times and the retention floors by the grace period divided by this. A row
+/// can be in flight that long, because its coordinator or a replica was frozen, and still arrive in time for
+/// anti-entropy.
 const MARGIN_PARTS: u64 = 6;
-/// Slots looked at in one step.
+/// Slots checked per step.
 const SLOTS_PER_LOOK: Slot = 1_024;
-/// How soon the next ones are.
+/// Delay between the steps of a round.
 const LOOK_NEXT: Duration = Duration::from_millis(20);
 
 impl Purge {
-    /// Before when no member keeps anything for others; [`Hlc::ZERO`] if that is not known.
+    /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any is unknown.
     pub(super) fn floor(&mut self, now: Now, floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
         let old = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
         let of = |member: &NodeId| floors.get(member).copied().unwrap_or_default();
@@ -44,7 +45,7 @@ impl Purge {
         members.map(of).min().unwrap_or_default()
     }
 
-    /// Goes on with a round through all slots, and moves what can be moved.
+    /// Checks the next batch of slots in the current round, and raises the watermarks that can advance.
     pub(super) fn look(&mut self, now: Now, verified: &Verified, floor: Hlc, effects: &mut Vec<Effect>) {
         let first = self.round.next;
         let end = first.saturating_add(SLOTS_PER_LOOK).min(SLOTS);
@@ -61,7 +62,8 @@ impl Purge {
                 Some(all) => self.reach(now, slot, own.horizon, all, floor),
                 None => own.horizon,
             };
-            // What another replica hides is agreed on: the sooner this one does, the less do their trees differ.
+            // A `hidden` watermark on another replica is already agreed. Adopting it early keeps the Merkle
+            // trees from diverging.
             let may_hide = own.removed >= own.horizon.counted;
             let most = if may_hide { horizon.hidden.max(hidden_by_some) } else { own.horizon.hidden };
             let horizon = PurgeHorizon { hidden: most, ..horizon };
@@ -82,26 +84,26 @@ impl Purge {
         }
     }
 
-    /// Whether who says nothing holds anything up: all have had time to speak, and where no horizon has moved yet, there may be
-    /// deletions that are older than the grace period.
+    /// Whether a node that has not reported counts as blocking GC: all nodes have had time to report and, if
+    /// no watermark has advanced yet, tombstones older than the grace period can exist.
     fn is_due(&self, now: MonoMicros) -> bool {
         let has_horizon = self.own.iter().any(|own| own.horizon.hidden > Hlc::ZERO);
         now.since(self.began) >= if has_horizon { TTL.min(self.grace) } else { self.grace }
     }
 
-    /// How often is looked whether horizons can move.
+    /// Interval between rounds of watermark checks.
     fn look_every(&self) -> Duration {
         (self.grace / LOOK_PARTS).clamp(LOOK_EVERY_MIN, LOOK_EVERY_MAX)
     }
 
-    /// Up to when this node has compared `slot` with all other replicas.
+    /// The time up to which this node has verified `slot` against all other replicas.
     fn compared(&self, verified: &Verified, slot: Slot) -> Hlc {
         let others = others(&self.ring, &self.lapsed, self.node, slot);
         others.map(|&peer| verified.with(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
-    /// The slot is compared up to `verified`: if that was begun long enough after all replicas hid what is dead at the
-    /// horizon, it is settled.
+    /// Records the slot's verified time. The slot is *settled* if that anti-entropy session started long
+    /// enough after all replicas hid the keys that are dead at the watermark.
     fn settle(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
         let Some(own) = self.own.get_mut(usize::from(slot)) else { return };
         own.verified = verified;
@@ -112,8 +114,8 @@ impl Purge {
         }
     }
 
-    /// The least that all replicas have reached in `slot`, `None` if one of them has not said lately; and the most that
-    /// another one hides, which had the word of all for that.
+    /// Returns the minimum progress of all replicas of `slot` (`None` if any lacks a recent report), and the
+    /// highest `hidden` watermark of another replica, which that replica derived from reports by all.
     fn said_by_all(&mut self, now: MonoMicros, slot: Slot, own: Own) -> (Option<SlotReport>, Hlc) {
         let (mut all, mut hidden_by_some) = (Some(own.report()), Hlc::ZERO);
         for &replica in others(&self.ring, &self.lapsed, self.node, slot) {
@@ -127,7 +129,7 @@ impl Purge {
         (all, hidden_by_some)
     }
 
-    /// The horizon of `slot` that what all have reached allows.
+    /// The watermarks of `slot` that the replicas' minimum progress `all` permits.
     fn reach(&self, now: Now, slot: Slot, own: PurgeHorizon, all: SlotReport, floor: Hlc) -> PurgeHorizon {
         let grace_ms = millis(self.grace);
         let age_limit = now.wall.0.saturating_sub(grace_ms);
@@ -139,7 +141,7 @@ impl Purge {
         }
     }
 
-    /// The greatest horizon of `slot` that is not after `limit_ms`: all replicas come to the same ones.
+    /// Rounds `limit_ms` down to the watermark grid of `slot`, so that all replicas choose the same values.
     fn leap(&self, slot: Slot, limit_ms: u64) -> Hlc {
         let width = (millis(self.grace) / LEAPS).max(1);
         let group = u64::from(slot) * GROUPS / u64::from(SLOTS);
@@ -151,7 +153,7 @@ impl Purge {
     }
 }
 
-/// The replicas of `slot` that `node` has to agree with.
+/// The unexpired replicas of `slot` other than `node`.
 fn others<'a>(
     ring: &'a Ring,
     lapsed: &'a BTreeSet<NodeId>,
@@ -161,7 +163,8 @@ fn others<'a>(
     ring.replicas(slot).iter().filter(move |replica| **replica != node && !lapsed.contains(replica))
 }
 
-/// Whether `node` has compared each slot that it keeps with all its replicas that have not `lapsed`, since its disk was empty.
+/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in `lapsed`, since
+/// its disk was last empty.
 pub fn has_compared_all(verified: &Verified, ring: &Ring, lapsed: &BTreeSet<NodeId>, node: NodeId) -> bool {
     let has_compared =
         |slot| others(ring, lapsed, node, slot).all(|&peer| verified.with(slot, peer) > Hlc::ZERO);

@@ -1,50 +1,52 @@
-//! What purging wants done, and how it stands.
+//! Effects and status of tombstone GC.
 
 use gyre_storage::{Hlc, PurgeHorizon, Slot};
 
 use crate::node::NodeId;
 
-/// What the shell shall do.
+/// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Send this message, without waiting for anything.
+    /// Send a message. No reply is expected.
     Send {
         to: NodeId,
         /// The encoded [`PurgeMessage`](super::PurgeMessage).
         bytes: Vec<u8>,
     },
-    /// Raise these horizons ([`gyre_storage::Store::raise_purge_horizons`]); answered by
+    /// Raise these GC watermarks ([`gyre_storage::Store::raise_purge_horizons`]). Pass the result to
     /// [`Purge::raised`](super::Purge::raised).
     Raise(Vec<(Slot, PurgeHorizon)>),
-    /// Take a step of purging ([`gyre_storage::Store::purge_slots`]); answered by [`Purge::purged`](super::Purge::purged).
+    /// Run a step of tombstone GC ([`gyre_storage::Store::purge_slots`]). Pass the result to
+    /// [`Purge::purged`](super::Purge::purged).
     Purge {
-        /// Which slots, each from which prefix on.
+        /// The slots, each with the position prefix at which to resume.
         slots: Vec<(Slot, Option<u64>)>,
-        /// How many keys to look at, in all of them.
+        /// Maximum number of keys to examine across all slots.
         keys: usize,
     },
 }
 
-/// What purging has done since it started, and how it stands.
+/// The state of tombstone GC, and its totals since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PurgeStatus {
-    /// Keys looked at.
+    /// Keys examined.
     pub looked_at: u64,
     pub keys: u64,
     /// Rows removed.
     pub rows: u64,
-    /// Slots whose dead rows are still to be removed.
+    /// Slots with dead rows that have yet to be removed.
     pub slots_waiting: usize,
-    /// The least horizon of this node's slots up to which dead keys are hidden; [`Hlc::ZERO`] if some slot has none.
+    /// The lowest `hidden` watermark among this node's slots; [`Hlc::ZERO`] if any slot has none.
     pub oldest_horizon: Hlc,
-    /// The replicas that have not said lately what they have reached: no horizon moves where they are.
+    /// Replicas without a recent progress report. The watermarks of their slots cannot advance.
     pub silent: Vec<NodeId>,
-    /// The members that keep something for others, or may, of before the grace period: no horizon moves past that.
+    /// Members that hold, or may hold, data for other nodes that is older than the grace period. No watermark
+    /// can pass that data.
     pub keeping: Vec<NodeId>,
 }
 
 impl PurgeStatus {
-    /// Everyone whom horizons wait for, ascending.
+    /// All nodes that block tombstone GC, sorted by id.
     pub fn held_up_by(&self) -> Vec<NodeId> {
         let mut nodes = [self.silent.as_slice(), self.keeping.as_slice()].concat();
         nodes.sort_unstable();

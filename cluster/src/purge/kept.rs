@@ -1,8 +1,11 @@
-//! What a node keeps for others, and of how old: before that nothing may be purged anywhere, or it would come back.
+//! The *retention floor*: the timestamp of the oldest data that a node holds for other nodes. Tombstone GC
+//! must not pass it on any node, or delivering that data could resurrect deleted keys.
 //!
-//! Hints name keys of which others miss rows. Marks say that others miss rows that no hint names. And rows of slots that a
-//! node is no replica of may be left when neither does: because they could not be forgotten at that moment, or because the
-//! node itself counts on them. The first kind is forgotten here, the second for the life of the process.
+//! Such data takes three forms. A hint names a key for which another node missed rows. A repair mark says
+//! that other nodes missed rows that no hint names. *Orphaned rows* belong to slots that the node does not
+//! replicate, and have neither a hint nor a mark. They remain either because they could not be deleted at the
+//! time, in which case this module deletes them, or because the node's own actor depends on them, in which
+//! case they stay for the life of the process.
 
 use gyre_storage::{Hlc, KeyRef, SLOTS, Slot, StorageError, Store};
 
@@ -10,23 +13,25 @@ use crate::hints::goes_on_from;
 use crate::node::NodeId;
 use crate::ring::Ring;
 
-/// Keys and bytes of a page.
+/// Page limits of the scan, in keys and bytes.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
-/// Bits of a position prefix below its slot.
+/// Number of bits below the slot in a position prefix.
 const SLOT_SHIFT: u32 = 18;
 
-/// Whose rows are looked for.
+/// The node whose retention floor is computed.
 #[derive(Clone, Copy, Debug)]
 pub struct Keeper {
     pub node: NodeId,
-    /// The actor of the cells that its process writes.
+    /// The actor id of its current process.
     pub actor: u64,
 }
 
-/// Before which clock `keeper` keeps nothing for others: at most `clock`, its hybrid clock when this begins. Leftovers of
-/// before `forget_before` that nothing names are forgotten on the way. [`Hlc::ZERO`] while something is kept of which is not
-/// known how old it is. Walks all rows that the node is no replica of: for a thread that may block.
+/// Computes the retention floor of `keeper`. The result is at most `clock`, the node's hybrid logical clock
+/// at the start of the call, and is [`Hlc::ZERO`] while the node holds data of unknown age. Also deletes
+/// orphaned rows older than `forget_before`.
+///
+/// Scans all slots that the node does not replicate, so call it on a thread that may block.
 pub fn floor(
     store: &Store,
     ring: &Ring,
@@ -50,7 +55,7 @@ pub fn floor(
     Ok(floor)
 }
 
-/// The oldest row that is left in `slots`.
+/// Deletes the old orphaned rows in `slots`, and returns the timestamp of the oldest remaining row.
 fn leftovers(
     store: &Store,
     keeper: Keeper,

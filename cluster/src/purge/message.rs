@@ -1,30 +1,32 @@
-//! What replicas say to each other about purging.
+//! Wire format of the progress reports that replicas exchange for tombstone GC.
 //!
 //! ```text
 //! number u64 | part u16 | is last u8 | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
 //! ```
-//! Integers are little-endian. A statement is all parts of one number, in order; slots ascend.
+//! Integers are little-endian. A complete report consists of all parts with the same number, in order. Slots
+//! are in ascending order.
 
 use gyre_storage::{Hlc, SLOTS, Slot};
 
 use crate::wire::{Malformed, Reader, put_count};
 
-/// Reports in one message: less than 32 KiB.
+/// Maximum number of slot ranges per message, which keeps it under 32 KiB.
 const REPORTS_MAX: usize = 1_024;
 
-/// What a replica has reached in a slot. Each of it stays true.
+/// A replica's GC progress in one slot. Each field states a fact that stays true.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
-    /// Up to when it has compared the slot with every other replica.
+    /// The time up to which it has verified the slot against every other replica.
     pub verified: Hlc,
-    /// Up to when it hides what is dead.
+    /// The watermark up to which it hides dead keys.
     pub hidden: Hlc,
-    /// The horizon of which it has shown, by another comparison, that nobody counts on what is dead at it.
+    /// The watermark for which a further anti-entropy session has shown that no counter depends on a dead
+    /// key.
     pub settled: Hlc,
 }
 
 impl SlotReport {
-    /// The lesser of both, part by part.
+    /// The field-wise minimum.
     pub fn least(self, other: SlotReport) -> SlotReport {
         SlotReport {
             verified: self.verified.min(other.verified),
@@ -34,39 +36,39 @@ impl SlotReport {
     }
 }
 
-/// What a replica has reached in neighbouring slots.
+/// A replica's GC progress in a range of adjacent slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
     pub first: Slot,
     pub last: Slot,
-    /// What it has reached in each.
+    /// The progress in each slot of the range.
     pub reached: SlotReport,
 }
 
-/// A part of what a replica says.
+/// One part of a replica's progress report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PurgeMessage {
     pub number: u64,
     pub part: u16,
     pub is_last: bool,
-    /// By ascending slots.
+    /// Sorted by slot.
     pub reports: Vec<Report>,
 }
 
 impl PurgeMessage {
-    /// The messages that say `reports`.
+    /// Splits `reports` into messages.
     pub(super) fn cut(number: u64, reports: &[Report]) -> impl Iterator<Item = PurgeMessage> + '_ {
         let parts = reports.len().div_ceil(REPORTS_MAX);
         reports.chunks(REPORTS_MAX).enumerate().map(move |(part, reports)| PurgeMessage {
             number,
-            // At most as many as there are slots.
+            // There are never more parts than slots.
             part: u16::try_from(part).unwrap_or(u16::MAX),
             is_last: part + 1 == parts,
             reports: reports.to_vec(),
         })
     }
 
-    /// The message's bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.number.to_le_bytes().to_vec();
         out.extend_from_slice(&self.part.to_le_bytes());
@@ -82,7 +84,7 @@ impl PurgeMessage {
         out
     }
 
-    /// Reads a message, all of `bytes`.
+    /// Decodes a message that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<PurgeMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let (number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);

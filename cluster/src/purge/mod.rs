@@ -1,28 +1,33 @@
-//! Purging: when the record of a deletion may go, so that what it deleted stays gone.
+//! Tombstone garbage collection: decides when a tombstone can be removed without resurrecting deleted data.
 //!
-//! A tombstone that goes too soon lets what it deleted come back from a replica, a hint or a leftover that it had not
-//! reached (Cassandra's "zombies"). So it does not go by age alone. All replicas of a slot agree on a *horizon*, a clock
-//! up to which nothing is under way any more, and only what is dead at the horizon is removed
-//! ([`gyre_storage::PurgeHorizon`] tells the three steps, and why there are three):
+//! If a tombstone is removed too early, the deleted data can return from a replica, a hint or an orphaned row
+//! that the tombstone never reached (Cassandra's "zombies"). Age alone is therefore not enough. The replicas
+//! of a slot agree on a *GC watermark*, a timestamp below which no write is still in flight, and remove only
+//! keys that are dead at the watermark. It advances in three phases ([`gyre_storage::PurgeHorizon`] explains
+//! why):
 //!
-//! 1. **Hidden.** A replica hides what is dead at a horizon that is older than the grace period; up to which every replica
-//!    of the slot has compared it with every other ([`Verified`]); and up to which no member of the cluster keeps anything
-//!    for others, be it named by a hint or not ([`kept`]). Each replica says what it has verified, and members gossip up
-//!    to when they keep nothing (their *floor*). A member that is down says nothing new, so it holds the horizon up, until
-//!    it has been away for longer than the grace period and its data lapses ([`absence`]).
-//! 2. **Counted.** All replicas have said that they hide it.
-//! 3. **Purged.** All replicas have said that they have compared the slot with each other once more since 2 (they have
-//!    *settled*): whatever had been added to a counter on a dead register, before nobody could any more, is everywhere.
+//! 1. **Hidden.** A replica hides the keys that are dead at the watermark. The watermark must be older than
+//!    the grace period, than the time up to which all replicas of the slot have been verified against each
+//!    other ([`Verified`]), and than any data that a member holds for other nodes, with or without a hint
+//!    ([`kept`]). Replicas report their verified times, and members gossip their *retention floor*. A member
+//!    that is down reports nothing new, so it blocks the watermark until it has been down for longer than the
+//!    grace period and expires ([`absence`]).
+//! 2. **Counted.** All replicas have reported that they hide those keys.
+//! 3. **Purged.** All replicas have reported another anti-entropy session with each other since phase 2 (they
+//!    have *settled*). Any increment that was applied on top of a dead register while that was still possible
+//!    has now reached every replica.
 //!
-//! A replica hides nothing more in a slot before it has removed what is counted: a counter that began at nothing beside a tombstone
-//! must not become as old as the next horizon while that still is there, and be taken for a part of what is dead.
+//! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `counted`.
+//! Otherwise a counter that restarted from zero next to a tombstone could fall below the next watermark while
+//! the tombstone still exists, and be mistaken for part of the dead key.
 //!
-//! Every statement is one of facts that stay true, so there is no round, no leader and no vote: each replica takes the
-//! least of what all of them say, whenever that rises, and hides what another one hides already. Horizons move in leaps of a
-//! third of the grace period, the same for all replicas, and slots take turns, since trees are hashed anew where one moves.
+//! Reports state facts that stay true, so the protocol needs no rounds, leader or votes. Each replica takes
+//! the minimum of all reports whenever it rises, and adopts any `hidden` watermark of another replica.
+//! Watermarks advance in increments of a third of the grace period, identical on all replicas and staggered
+//! across slots, because each advance rehashes the slot's Merkle tree.
 //!
-//! It is a state machine: the shell calls [`step`](Purge::step) now and then (see [`wait`](Purge::wait)), hands messages and
-//! results in, and carries the effects out.
+//! This is a state machine. The shell calls [`step`](Purge::step) periodically (see [`wait`](Purge::wait)),
+//! passes in messages and results, and performs the effects.
 
 pub mod absence;
 mod agreement;
@@ -52,25 +57,25 @@ use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 use crate::wire::Malformed;
 
-/// How old a deletion must be before its record may go, unless configured otherwise.
+/// Default grace period: the minimum age of a tombstone before it can be removed.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(72 * 3600);
-/// How often a replica says what it has reached, at the latest.
+/// Maximum interval between a replica's progress reports.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
-/// A failed step is left alone so long.
+/// Delay before a failed step is retried.
 const PAUSE: Duration = Duration::from_secs(10);
-/// How soon to look again while a step is under way.
+/// Polling interval while a step is running.
 const WAIT_RUNNING: Duration = Duration::from_secs(1);
 
-/// What this node has reached in a slot.
+/// This node's GC progress in one slot.
 #[derive(Clone, Copy, Debug, Default)]
 struct Own {
     horizon: PurgeHorizon,
-    /// Since when `horizon.counted` is what it is, by this node's hybrid clock.
+    /// When `horizon.counted` last changed, by this node's hybrid logical clock.
     counted_at: Hlc,
     settled: Hlc,
-    /// Up to when nothing dead is left on its disk.
+    /// The watermark up to which all dead rows have been removed from disk.
     removed: Hlc,
-    /// Up to when it has compared the slot with every other replica, as it was looked at last.
+    /// The time up to which the slot was verified against every other replica, as of the last check.
     verified: Hlc,
 }
 
@@ -80,33 +85,33 @@ impl Own {
     }
 }
 
-/// What was seen in a round through all slots.
+/// State of one round of watermark checks over all slots.
 #[derive(Debug, Default)]
 struct Round {
-    /// The slot to go on with.
+    /// The next slot to check.
     next: Slot,
     silent: BTreeSet<NodeId>,
     oldest: Option<Hlc>,
 }
 
-/// Purging of one node. See the [module](self).
+/// The tombstone GC state machine of one node. See the [module](self).
 #[derive(Debug)]
 pub struct Purge {
     node: NodeId,
     grace: Duration,
     ring: Arc<Ring>,
-    /// Members whose data has lapsed: they are not asked.
+    /// Expired members, whose reports are not needed.
     lapsed: BTreeSet<NodeId>,
-    /// By slot.
+    /// Indexed by slot.
     own: Vec<Own>,
     began: MonoMicros,
     peers: Statements,
-    /// Slots with rows to be removed, and how far that is.
+    /// Slots with rows to remove, and the progress of each pass.
     waiting: BTreeMap<Slot, Pass>,
-    /// The slot that is next to be looked for among them.
+    /// Round-robin cursor into `waiting`.
     hand: Slot,
     removal: Removal,
-    /// Horizons that are being made durable.
+    /// Watermarks that are being persisted.
     raising: Option<Vec<(Slot, PurgeHorizon)>>,
     round: Round,
     look_at: MonoMicros,
@@ -116,7 +121,8 @@ pub struct Purge {
 }
 
 impl Purge {
-    /// Purging of `node`, whose store has `horizons`. It begins to look around at `now`, by its hybrid clock `clock`.
+    /// Creates the state machine of `node` from the watermarks in its store, `horizons`. The first check is
+    /// due at `now`; `clock` is the node's hybrid logical clock.
     pub fn new(
         node: NodeId,
         grace: Duration,
@@ -136,7 +142,7 @@ impl Purge {
             }
         };
         let own: Vec<Own> = (0..SLOTS).map(own).collect();
-        // Whether the last removal came to its end is not known.
+        // The last removal pass may not have completed before the restart, so repeat it.
         let begun = (0..SLOTS).zip(&own).filter(|(_, own)| own.horizon.purged > Hlc::ZERO);
         let waiting = begun.map(|(slot, own)| (slot, Pass::of(own.horizon.purged))).collect();
         Purge {
@@ -159,7 +165,7 @@ impl Purge {
         }
     }
 
-    /// Uses a new ring.
+    /// Sets the ring.
     pub fn set_ring(&mut self, ring: Arc<Ring>) {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
@@ -168,25 +174,26 @@ impl Purge {
         self.ring = ring;
     }
 
-    /// Goes on without these members. To be told before any floor of a member that knows no less.
+    /// Sets the expired members, which GC ignores. Call this before passing the floor of any member that
+    /// already knows of these expiries.
     pub fn set_lapsed(&mut self, lapsed: BTreeSet<NodeId>) {
         self.lapsed = lapsed;
     }
 
-    /// Uses another grace period from now on.
+    /// Sets the grace period.
     pub fn set_grace(&mut self, grace: Duration) {
         self.grace = grace;
     }
 
-    /// `peer` is down: what it said may be true no more, once it is back.
+    /// Discards the reports of `peer`, which is down: they may no longer hold when it returns.
     pub fn peer_down(&mut self, peer: NodeId) {
         self.peers.forget(peer);
     }
 
-    /// A message of `from` has arrived.
+    /// Handles a message from the peer `from`.
     ///
     /// # Errors
-    /// [`Malformed`] bytes are refused; nothing is changed.
+    /// Returns [`Malformed`], and changes nothing, if `bytes` do not decode.
     pub fn receive(&mut self, now: MonoMicros, from: NodeId, bytes: &[u8]) -> Result<(), Malformed> {
         let message = PurgeMessage::decode(bytes)?;
         let is_of_peer = self.ring.contains(from) && from != self.node;
@@ -196,8 +203,9 @@ impl Purge {
         Ok(())
     }
 
-    /// Lets time pass. `verified` is what this node has compared, and `floors` are what members say that they keep nothing
-    /// for others before: while there are lapsed members, only of those who are known to refuse their data, too.
+    /// Advances to `now`. `verified` holds this node's verified times, and `floors` the members' retention
+    /// floors. While any member is expired, `floors` must include only nodes that are known to reject its
+    /// data.
     pub fn step(
         &mut self,
         now: Now,
@@ -216,7 +224,8 @@ impl Purge {
         self.remove(now.mono, effects);
     }
 
-    /// The horizons are durable; `false` says that the store failed.
+    /// Handles the result of [`Effect::Raise`]. `is_stored` is `true` if the watermarks are durable, and
+    /// `false` if the store failed.
     pub fn raised(&mut self, now: MonoMicros, clock: Hlc, is_stored: bool) {
         let Some(raised) = self.raising.take() else { return };
         if !is_stored {
@@ -236,7 +245,7 @@ impl Purge {
         self.report_at = self.report_at.min(now);
     }
 
-    /// Tells every peer what this node has reached in the slots that both keep.
+    /// Sends each peer this node's progress in the slots that both replicate.
     fn report(&mut self, effects: &mut Vec<Effect>) {
         let reached = |slot: Slot| self.own.get(usize::from(slot)).copied().unwrap_or_default().report();
         let to = reports(&self.ring, self.node, reached);
@@ -248,7 +257,7 @@ impl Purge {
         }
     }
 
-    /// How long [`step`](Purge::step) has nothing to do, unless something comes in before.
+    /// The delay until [`step`](Purge::step) has work to do, unless an input arrives first.
     pub fn wait(&self, now: MonoMicros) -> Duration {
         let look = if self.raising.is_some() { now + WAIT_RUNNING } else { self.look_at };
         let remove = match self.removal {
@@ -258,7 +267,7 @@ impl Purge {
         look.min(self.report_at).min(remove).since(now)
     }
 
-    /// How purging stands.
+    /// The current status.
     pub fn status(&self) -> &PurgeStatus {
         &self.status
     }

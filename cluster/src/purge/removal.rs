@@ -1,4 +1,4 @@
-//! Removing the rows of what is dead at a horizon: a bounded step at a time, and rest between.
+//! Removes the rows of keys that are dead at the GC watermark, in bounded steps with pauses between them.
 
 use std::time::Duration;
 
@@ -8,55 +8,56 @@ use super::api::Effect;
 use super::{PAUSE, Purge};
 use crate::time::MonoMicros;
 
-/// Keys in a step of purging.
+/// Maximum number of keys per step.
 const STEP_KEYS: usize = 256;
-/// Slots in a step, at most: most have few keys or none, and a step for each would come down to waiting.
+/// Maximum number of slots per step. Most slots have few keys or none, so one step per slot would spend most
+/// of its time waiting.
 const STEP_SLOTS: usize = 256;
-/// How long to rest after a step, in times of the step.
+/// Pause after a step, as a multiple of its duration.
 const REST: u32 = 9;
-/// How long to rest at least after a slot in which keys were left alone.
+/// Minimum pause after a pass that skipped busy keys.
 const REST_BUSY: Duration = Duration::from_secs(1);
 
-/// How far the removal of what is dead in a slot at `horizon` is.
+/// Progress of a pass that removes the rows of one slot that are dead at `horizon`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     horizon: Hlc,
-    /// The prefix to go on from.
+    /// The position prefix at which to resume.
     from: Option<u64>,
-    /// Whether keys were left alone: then it is not done with this.
+    /// Whether busy keys were skipped, so that the pass must be repeated.
     is_partial: bool,
 }
 
 impl Pass {
-    /// The beginning.
+    /// A new pass from the start of the slot.
     pub(super) fn of(horizon: Hlc) -> Pass {
         Pass { horizon, from: None, is_partial: false }
     }
 }
 
-/// Where the removal of rows stands.
+/// State of row removal.
 #[derive(Debug)]
 pub(super) enum Removal {
-    /// Nothing is under way, nor shall be before this.
+    /// No step is running.
     Idle {
-        /// Until then.
+        /// The earliest start of the next step.
         until: MonoMicros,
     },
-    /// A step is.
+    /// A step is running.
     Running {
-        /// In which slots, each with its pass.
+        /// The step's slots, each with its pass.
         slots: Vec<(Slot, Pass)>,
     },
 }
 
 impl Purge {
-    /// Goes on with removing rows.
+    /// Starts the next removal step, if one is due.
     pub(super) fn remove(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         self.status.slots_waiting = self.waiting.len();
         if !matches!(self.removal, Removal::Idle { until } if until <= now) {
             return;
         }
-        // Round and round, or the first ones would be waited for again before the last have had their turn.
+        // Round-robin, so that slots queued again at the front cannot starve the later ones.
         let next = self.waiting.range(self.hand..).chain(self.waiting.range(..self.hand));
         let slots: Vec<(Slot, Pass)> = next.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();
         if slots.is_empty() {
@@ -69,8 +70,8 @@ impl Purge {
         self.removal = Removal::Running { slots };
     }
 
-    /// The step has come to `results`, one for each slot that it came to, in order (`None`: it failed), after it `took` so
-    /// long.
+    /// Handles a step that ran for `took`. `results` has one entry for each slot that the step reached, in
+    /// order, or is `None` if the step failed.
     pub fn purged(&mut self, now: MonoMicros, took: Duration, results: Option<Vec<PurgeStep>>) {
         let Removal::Running { slots } = &mut self.removal else { return };
         let slots = std::mem::take(slots);
@@ -87,14 +88,15 @@ impl Purge {
         self.removal = Removal::Idle { until: now + rest };
     }
 
-    /// Answers whether the slot is to be passed once more, since keys were left alone.
+    /// Records the result for one slot. Returns whether the slot needs another pass because busy keys were
+    /// skipped.
     fn purged_slot(&mut self, slot: Slot, pass: Pass, step: PurgeStep) -> bool {
         self.hand = slot;
         self.status.looked_at += step.looked_at as u64;
         self.status.keys += step.keys as u64;
         self.status.rows += step.rows as u64;
         if self.waiting.get(&slot) != Some(&pass) {
-            // The horizon has risen meanwhile: from the beginning.
+            // The watermark has advanced in the meantime, so the pass restarts.
             return false;
         }
         let is_partial = pass.is_partial || step.busy > 0;

@@ -1,4 +1,4 @@
-//! What the other replicas have said, slot by slot, and what this one says to them.
+//! Per-slot GC progress reports: stores those of the other replicas, and builds this node's own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,30 +10,30 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 
-/// For how long a statement is believed: as long as its node can hardly have restarted, and started to hold less.
+/// How long a report stays valid: short enough that its sender is unlikely to have restarted with less data.
 pub(super) const TTL: Duration = Duration::from_secs(100);
 
-/// What a peer has said.
+/// The latest report of one peer.
 #[derive(Debug, Default)]
 struct Said {
-    /// By ascending slots.
+    /// Sorted by slot.
     reports: Vec<Report>,
-    /// A sum over what it hides and has settled, which rises whenever one of them does.
+    /// A sum of its `hidden` and `settled` watermarks, which changes whenever one of them advances.
     progress: u64,
     at: MonoMicros,
-    /// The parts of a statement that is not complete yet, and its number.
+    /// The parts received so far of an incomplete report, and its number.
     partial: Vec<Report>,
     number: u64,
     next_part: u16,
 }
 
-/// What all peers have said.
+/// The latest reports of all peers.
 #[derive(Debug, Default)]
 pub(super) struct Statements(BTreeMap<NodeId, Said>);
 
 impl Statements {
-    /// A part of a statement of `from` has arrived at `now`. Answers whether it was the last one, and tells that the peer
-    /// hides or has settled more than before.
+    /// Adds one part of a report by `from`, received at `now`. Returns whether it completes a report in which
+    /// the peer's `hidden` or `settled` watermarks have advanced.
     pub(super) fn take(&mut self, now: MonoMicros, from: NodeId, message: PurgeMessage) -> bool {
         let PurgeMessage { number, part, is_last, reports } = message;
         let said = self.0.entry(from).or_default();
@@ -57,19 +57,19 @@ impl Statements {
         std::mem::replace(&mut said.progress, progress) != progress
     }
 
-    /// What `peer` has said of `slot` lately.
+    /// The progress of `peer` in `slot`, if reported within [`TTL`].
     pub(super) fn of(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotReport> {
         let said = self.0.get(&peer).filter(|said| now.since(said.at) <= TTL)?;
         let at = said.reports.partition_point(|report| report.last < slot);
         said.reports.get(at).filter(|report| report.first <= slot).map(|report| report.reached)
     }
 
-    /// Forgets what `peer` has said.
+    /// Discards the report of `peer`.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.0.remove(&peer);
     }
 
-    /// Forgets everyone who is not of `ring`.
+    /// Discards the reports of nodes that are not in `ring`.
     pub(super) fn keep_members(&mut self, ring: &Ring) {
         self.0.retain(|&peer, _| ring.contains(peer));
     }
@@ -83,7 +83,7 @@ fn progress(reports: &[Report]) -> u64 {
     reports.iter().map(of).fold(0, u64::wrapping_add)
 }
 
-/// What `node` says to each peer: what it has `reached` in the slots that both keep.
+/// Builds the report of `node` for each peer: its progress (`reached`) in the slots that both replicate.
 pub(super) fn reports(
     ring: &Ring,
     node: NodeId,

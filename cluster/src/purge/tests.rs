@@ -1,4 +1,4 @@
-//! Purging among cores with stores in memory, and what goes wrong around them.
+//! Tests of tombstone GC across cores with in-memory stores, including failures.
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::ring::RingMember;
 use crate::time::UnixMillis;
 
-/// The wall clock when tests begin: a year after the epoch.
+/// The wall clock at the start of a test: one year after the Unix epoch.
 const BEGIN_MS: u64 = 365 * 86_400_000;
 const GRACE: Duration = Duration::from_secs(600);
 /// The grace period, in milliseconds.
@@ -26,7 +26,7 @@ struct Replica {
     verified: Verified,
 }
 
-/// Nodes whose messages and steps take no time.
+/// A cluster with instantaneous messages and steps.
 struct World {
     ring: Arc<Ring>,
     at_ms: u64,
@@ -56,7 +56,7 @@ impl World {
         !self.down.contains(&node)
     }
 
-    /// Nodes that are up and not among `silent` compare everything, and publish their floors.
+    /// Every node that is up and not in `silent` completes anti-entropy and publishes its retention floor.
     fn compare(&mut self, silent: &[u64]) {
         let is_heard = |node: &NodeId| self.is_up(*node) && !silent.contains(&node.0);
         let heard: Vec<NodeId> = self.replicas.keys().copied().filter(is_heard).collect();
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Lets `ms` pass, a second at a time, with exchanges now and then.
+    /// Advances by `ms` in steps of one second, with periodic anti-entropy.
     fn run(&mut self, ms: u64, silent: &[u64]) {
         for _ in 0..ms / 1_000 {
             self.at_ms += 1_000;
@@ -172,7 +172,7 @@ fn a_deletion_goes_once_it_is_old_and_everywhere() {
 #[test]
 fn nobody_holds_anything_up_before_a_deletion_can_be_old_enough() {
     let mut world = World::new(3, 3);
-    // Nobody has been compared with anybody yet, nor said what it keeps.
+    // No node has run anti-entropy or published a retention floor yet.
     world.run(GRACE_MS / 2, &[1, 2, 3]);
     assert_eq!(world.replicas[&NodeId(1)].core.status().held_up_by(), []);
     world.run(GRACE_MS, &[1, 2, 3]);
@@ -195,7 +195,7 @@ fn a_replica_that_is_down_or_not_compared_holds_the_horizon_up() {
         let status = world.replicas[&NodeId(1)].core.status();
         assert_eq!(status.keeping, [NodeId(3)]);
         assert_eq!(status.silent, if is_down { vec![NodeId(3)] } else { Vec::new() });
-        // It is back, and has what the others have.
+        // The replica returns and catches up with the others.
         world.down.clear();
         world.put(&[3], b"k", 2 * GRACE_MS, None);
         world.run(3 * GRACE_MS, &[]);
@@ -225,13 +225,13 @@ fn nothing_is_removed_before_another_comparison() {
     world.put(&[1, 2, 3], b"k", 0, None);
     world.compare(&[]);
     world.at_ms = 3 * GRACE_MS;
-    // All is old enough, but only as of long ago; and then as of now.
+    // The tombstone is old enough, but the verified times are still from the start of the test.
     for node in 1..=3 {
         world.floors.insert(NodeId(node), clock(world.at_ms));
     }
     world.run(60_000, &[]);
     assert!(world.horizon(1, b"k").hidden < clock(0));
-    // With a comparison this earlier horizon is done with, and the next one can be hidden.
+    // Anti-entropy completes the earlier watermark, so `hidden` can advance to the next.
     world.compare(&[]);
     world.run(60_000, &[]);
     world.compare(&[]);
@@ -322,7 +322,7 @@ fn a_slot_is_done_with_a_horizon_once_no_key_is_left_alone() {
     assert_eq!(step(&mut core, 0, Some(7)), from(None));
     raise(&mut core, 2);
     assert_eq!(step(&mut core, 0, Some(7)), from(None), "from the beginning for the later horizon");
-    // It rises while a step is under way.
+    // The watermark advances while a step is running.
     core.removal = Removal::Idle { until: at };
     core.remove(at, &mut Vec::new());
     raise(&mut core, 3);
@@ -349,20 +349,21 @@ fn a_step_takes_many_slots_and_goes_on_where_it_stopped() {
     };
     let slots = start(&mut core);
     assert_eq!((slots.len(), slots[0], slots[255]), (256, (0, None), (255, None)));
-    // It comes to three of them, and to the end of two.
+    // The step reaches three slots and finishes two.
     let half = PurgeStep { next: Some(7), looked_at: 256, ..PurgeStep::default() };
     core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(), PurgeStep::default(), half]));
     assert_eq!((core.waiting.len(), core.own[1].removed, core.own[2].removed), (298, clock(1), Hlc::ZERO));
     let slots = start(&mut core);
     assert_eq!((slots[0], slots[1]), ((2, Some(7)), (3, None)));
     core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); slots.len()]));
-    // The last of them, and no more.
+    // Only the remaining slots are in this step.
     assert_eq!(start(&mut core).len(), 300 - 258);
     core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); 42]));
     assert!(core.waiting.is_empty() && core.own[..300].iter().all(|own| own.removed == clock(1)));
 }
 
-/// What began at nothing beside a tombstone that is still there must not be taken for a part of it.
+/// A counter that restarted from zero next to an unremoved tombstone must not be mistaken for part of the
+/// dead key.
 #[test]
 fn nothing_more_is_hidden_before_what_is_counted_is_removed() {
     let mut world = World::new(3, 3);
@@ -373,7 +374,7 @@ fn nothing_more_is_hidden_before_what_is_counted_is_removed() {
     while own(&world).removed < own(&world).horizon.counted || own(&world).removed == Hlc::ZERO {
         world.run(1_000, &[]);
     }
-    // As if a key had been left alone ever since.
+    // Simulate a busy key that every pass has skipped.
     world.replicas.get_mut(&NodeId(2)).unwrap().core.own[usize::from(slot)].removed = Hlc::ZERO;
     world.run(3 * GRACE_MS, &[]);
     let (held, other) = (world.horizon(2, b"k"), world.horizon(1, b"k"));
@@ -392,7 +393,7 @@ fn statements_come_in_parts_and_bytes_round_trip() {
     assert_eq!(messages.len(), 3);
     let ring = ring(2, 2);
     let mut core = Purge::new(NodeId(1), GRACE, ring, |_| PurgeHorizon::default(), MonoMicros(0), clock(0));
-    // A part is missing: nothing is believed.
+    // A report with a missing part is ignored.
     for message in [&messages[0], &messages[2]] {
         core.receive(MonoMicros(1), NodeId(2), &message.encode()).unwrap();
     }

@@ -1,4 +1,5 @@
-//! What two sides' answers about the same ranges come to: where to look closer, and which keys to send which way.
+//! Compares the digests and key lists of two replicas, to decide which ranges to split and which keys to send
+//! in each direction.
 
 use std::cmp::Ordering;
 use std::mem;
@@ -9,25 +10,27 @@ use super::work::{
     KEYS_MAX, KeyEntry, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split, Want, parts_of,
 };
 
-/// Up to so many keys are listed rather than compared by further sums: a list entry costs as much as three sums.
+/// A range with at most this many keys is listed instead of split. A list entry costs as much as three
+/// digests.
 const LIST_KEYS: u64 = 8;
-/// Keys that a part should have after a range is cut, on average.
+/// Target average number of keys per subrange after a split.
 const PART_KEYS: u64 = 4;
-/// Where one side has so many times the keys of the other, sums of parts would all differ.
+/// If one side has more than this many times the keys of the other, all subranges would differ, so the range
+/// is listed at once.
 const LOPSIDED: u64 = 4;
-/// Keys of a part of a list that is too long for one step.
+/// Target number of keys per subrange when a list is too long for one step.
 const CUT_KEYS: u64 = KEYS_MAX as u64 * 7 / 8;
 
-/// What is to be done with a range that differs.
+/// The next action for a range whose digests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
-    /// Compare its parts.
+    /// Compare the digests of its subranges.
     Split(Split),
-    /// Compare its keys, about so many.
+    /// Compare its key lists; holds the estimated number of keys.
     List(PrefixRange, u64),
 }
 
-/// What to do with `range`, of which the sides have these sums; `None` if they agree.
+/// The action for `range`, given the digests of both sides; `None` if they are equal.
 pub(super) fn task(range: PrefixRange, mine: RangeSum, theirs: RangeSum) -> Option<Task> {
     if mine == theirs {
         return None;
@@ -38,20 +41,20 @@ pub(super) fn task(range: PrefixRange, mine: RangeSum, theirs: RangeSum) -> Opti
         return Some(Task::List(range, many));
     }
     let parts = (many / PART_KEYS).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
-    // Bounded by PARTS_MAX.
+    // `parts` is at most `PARTS_MAX`, so the conversion cannot fail.
     Some(Task::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
 }
 
-/// Tasks of one kind, as many as fit one step.
+/// Tasks of one kind that fit in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Batch {
-    /// Compare the parts of these ranges.
+    /// Compare the subranges of these ranges.
     Split(Vec<Split>),
-    /// Compare the keys of these, about so many.
+    /// Compare the key lists of these ranges; holds the estimated number of keys.
     List(Vec<PrefixRange>, u64),
 }
 
-/// `tasks` in batches, neighbours together. A list of more keys than a step takes is cut into parts.
+/// Groups adjacent `tasks` into batches. A list with too many keys for one step is split into subranges.
 pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
     let (mut lists, mut keys) = (Vec::new(), 0u64);
@@ -82,7 +85,8 @@ pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
 fn in_steps(task: Task) -> Vec<Task> {
     match task {
         Task::List(range, keys) if keys > KEYS_MAX as u64 => {
-            // Keys are spread about evenly, so most parts fit. The peer may say that it has keys without end.
+            // Keys are distributed about evenly, so most subranges fit. The peer's key count is untrusted, so
+            // cap the number of subranges.
             let parts = (keys / CUT_KEYS).min(LISTS_MAX as u64).min(range.end - range.from);
             parts_of(range, parts).map(|part| Task::List(part, keys / parts)).collect()
         }
@@ -90,16 +94,16 @@ fn in_steps(task: Task) -> Vec<Task> {
     }
 }
 
-/// Keys that differ: which to fetch from the other side, and which to send to it.
+/// The keys that differ, by direction: `pull` from the peer, or `push` to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Difference {
     pub(super) pull: Vec<Want>,
     pub(super) push: Vec<Want>,
-    /// Large collections, one by one, of which each side is sent what differs.
+    /// Large collections, which are compared one at a time so that only the differing elements are sent.
     pub(super) large: Vec<LargeKey>,
 }
 
-/// Compares what both sides list of `ranges`: lists ascending by hash.
+/// Compares both sides' key lists for `ranges`. Each list is sorted by hash.
 pub(super) fn difference(
     ranges: &[PrefixRange],
     mine: &[Vec<KeyEntry>],
@@ -115,7 +119,7 @@ pub(super) fn difference(
     difference
 }
 
-/// The keys of one list that differ, by their hashes.
+/// The hashes of the keys that differ in one list.
 #[derive(Default)]
 struct Hashes {
     pull: Vec<u64>,
@@ -123,7 +127,8 @@ struct Hashes {
     large: Vec<u64>,
 }
 
-/// Where both have rows of a key that differ, the newer ones go over first; whoever takes them in says whether it has more.
+/// Merges two sorted key lists. If both sides have a key in different states, the side with the newer version
+/// sends first, and the receiver then reports whether it has additional rows.
 fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
     let mut hashes = Hashes::default();
     let (mut mine, mut theirs) = (mine.iter().peekable(), theirs.iter().peekable());
@@ -156,7 +161,7 @@ fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
     }
 }
 
-/// The part of `ranges` that a page covers which ends at `next`, and the rest.
+/// Splits `ranges` into the part covered by a page that ends at `next`, and the rest.
 pub(super) fn cut(ranges: &[PrefixRange], next: Option<PageEnd>) -> (Vec<PrefixRange>, Vec<PrefixRange>) {
     let Some(next) = next else { return (ranges.to_vec(), Vec::new()) };
     let (mut covered, mut rest) = (Vec::new(), Vec::new());

@@ -1,13 +1,16 @@
-//! One exchange as its driver sees it: two nodes compare the slots they share and send each other what differs.
+//! The initiator's side of an anti-entropy session: two nodes compare their shared slots and send each other
+//! the rows that differ.
 //!
-//! The slots are taken in *portions*. Of a portion both sides tell the sums of ranges; what differs is cut and compared
-//! again, depth first, down to ranges of a few keys, whose keys are listed; keys that differ are sent, the newer rows
-//! first, one step of bounded size after the other. The steps of a level come in an order picked at random: another
-//! exchange of one of the two nodes may have come to the same portion, and if both went through it alike, the node that
-//! lacks something would get it from both. No range is compared again once its keys are sent and no key is sent
-//! more than once each way, so rows that are written meanwhile cannot keep a portion from ending: it ends when what was
-//! there at its beginning is on both sides. Then the slots count as verified as of that time, whatever becomes of the
-//! next portion.
+//! The slots are processed in *portions*. For each portion, both sides compute the Merkle digests of its
+//! ranges. Ranges that differ are split and compared again, depth first, until they hold only a few keys,
+//! which are then listed. Differing keys are transferred in bounded steps, newer rows first.
+//!
+//! The steps of one level run in random order. Another session of either node may have reached the same
+//! portion, and if both used the same order, a node that lacks rows would receive them twice.
+//!
+//! A range is never compared again after its keys are sent, and a key is sent at most once in each direction,
+//! so concurrent writes cannot keep a portion from completing. It is complete when both sides hold everything
+//! that either held at its start. Its slots are then verified as of that time, even if a later portion fails.
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
 use gyre_storage::{Hlc, Outline, Place, Slot, SlotRun, SlotSet};
@@ -22,25 +25,26 @@ use super::work::{
 };
 use crate::time::MonoMicros;
 
-/// Slots of the first portion; any is of one block.
+/// Number of slots in the first portion. A portion never spans blocks.
 const PORTION_SLOTS_FIRST: usize = 256;
-/// Keys of a portion, about: what both sides may have to hash anew in one step. Fewer when that takes too long.
+/// Approximate number of keys per portion, which bounds the rehashing in one step on either side. Reduced
+/// after a timeout.
 pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
 pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
 
-/// Why an exchange ends before all its slots are compared.
+/// Why an anti-entropy session was aborted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
     /// The peer is down, or has restarted.
     #[error("the peer is down or has restarted")]
     PeerLost,
-    /// The peer did not answer in time.
+    /// The peer did not reply in time.
     #[error("the peer did not answer in time")]
     TimedOut,
-    /// The peer refused.
+    /// The peer rejected a request.
     #[error("the peer refused: {0}")]
     Refused(Refusal),
-    /// An answer did not fit its question.
+    /// A reply did not match its request.
     #[error("an answer of the peer does not fit its question")]
     Misbehaved,
     /// This node's store failed.
@@ -50,46 +54,46 @@ pub enum Trouble {
     RingChanged,
 }
 
-/// What an exchange has moved so far.
+/// Transfer statistics of an anti-entropy session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// Rows that came from the peer.
+    /// Rows received from the peer.
     pub rows_pulled: u64,
-    /// Rows that went to it.
+    /// Rows sent to the peer.
     pub rows_pushed: u64,
     /// Keys that the peer listed.
     pub keys_listed: u64,
-    /// Ranges whose sums were compared.
+    /// Ranges whose digests were compared.
     pub ranges_compared: u64,
 }
 
-/// What is to be done next.
+/// The next action of a session.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Next {
-    /// Nothing before an answer comes.
+    /// Wait for an outstanding result.
     Wait,
-    /// Nothing before there are tokens.
+    /// Wait for the rate limiter.
     Slow,
-    /// On this side, on the other, or on both.
+    /// Run a step locally, on the peer, or on both.
     Ask {
-        /// What this node does.
+        /// The local step.
         here: Option<Work>,
-        /// What the peer does.
+        /// The peer's step.
         there: Option<Work>,
     },
-    /// These slots agree as of `clock`; the peer is to be told by its session.
+    /// These slots are in sync as of `clock`. Notify the peer.
     Verified {
         runs: Vec<SlotRun>,
-        /// When both sides had not looked yet.
+        /// A time before either side read its rows.
         clock: Hlc,
-        /// The peer's process.
+        /// The id of the peer's process.
         session: u64,
     },
     /// All slots are done.
     Done,
 }
 
-/// What is waited for.
+/// The outstanding step.
 #[derive(Debug)]
 enum Awaited {
     Idle,
@@ -98,7 +102,7 @@ enum Awaited {
         mine: Option<Vec<RangeSum>>,
         theirs: Option<Vec<RangeSum>>,
     },
-    /// This side lists first, so that the peer is asked for no more than can be compared.
+    /// The initiator lists its keys first, so that it requests no more from the peer than it can compare.
     ListHere {
         ranges: Vec<PrefixRange>,
     },
@@ -106,12 +110,12 @@ enum Awaited {
         ranges: Vec<PrefixRange>,
         mine: Vec<Vec<KeyEntry>>,
     },
-    /// The peer listed less than this side.
+    /// The peer's page covered less than the local one, so the local keys are listed again.
     ListAgain {
         ranges: Vec<PrefixRange>,
         theirs: Vec<Vec<KeyEntry>>,
     },
-    /// Both sides say what they have of a large collection.
+    /// Both sides compute the bucket digests of a large collection.
     Outlines {
         key: LargeKey,
         first: Option<Outline>,
@@ -139,24 +143,24 @@ enum Awaited {
 #[derive(Debug)]
 struct Portion {
     slots: SlotSet,
-    /// This node's clock, and the peer's, before either looked.
+    /// The local and the peer's clock, each taken before that side read its rows.
     clock: Hlc,
     peer_clock: Option<Hlc>,
-    /// The last is next.
+    /// A stack of pending batches.
     todo: Vec<Batch>,
     pulls: Transfers,
     pushes: Transfers,
-    /// Large collections that differ. The last is next.
+    /// A stack of large collections that differ.
     large: Vec<LargeKey>,
-    /// What is left to send of the one at hand, and whether to this side.
+    /// Pending transfers of the current large collection; `true` means a pull.
     elements: Vec<(WantElements, bool)>,
     keys: u64,
 }
 
-/// An exchange under way.
+/// An anti-entropy session in progress.
 #[derive(Debug)]
 pub(super) struct Exchange {
-    /// Slots that are in no portion yet.
+    /// Slots not yet assigned to a portion.
     left: SlotSet,
     turns: Turns,
     random: fastrand::Rng,
@@ -171,8 +175,8 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    /// Compares `slots` in the order of `turns`, about `portion_keys_max` keys at a time, and of these in an order that is
-    /// `random`.
+    /// Starts a session over `slots`, in the block order of `turns` and in portions of about
+    /// `portion_keys_max` keys. `random` shuffles the steps within a portion.
     pub(super) fn new(
         slots: SlotSet,
         turns: Turns,
@@ -195,23 +199,23 @@ impl Exchange {
         }
     }
 
-    /// How many slots are done, and of how many.
+    /// The number of completed slots, and the total.
     pub(super) fn progress(&self) -> (usize, usize) {
         let open = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
         (self.total - self.left.len() - open, self.total)
     }
 
-    /// Whether `slot` is still to be compared.
+    /// Whether the session has yet to complete `slot`.
     pub(super) fn covers(&self, slot: Slot) -> bool {
         self.left.contains(slot) || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
     }
 
-    /// The slots that are in no portion yet: what is there now is compared.
+    /// The slots not yet assigned to a portion. The session will cover everything that they hold now.
     pub(super) fn left(&self) -> &SlotSet {
         &self.left
     }
 
-    /// The slots that are not compared to the end.
+    /// The slots that the session has not completed.
     pub(super) fn into_rest(self) -> SlotSet {
         let mut rest = self.left;
         if let Some(portion) = &self.portion {
@@ -220,7 +224,8 @@ impl Exchange {
         rest
     }
 
-    /// Goes on, if nothing is waited for. `clock` is this node's.
+    /// Returns the next action, or `Wait` if a step is outstanding. `clock` is this node's hybrid logical
+    /// clock.
     pub(super) fn next(&mut self, now: MonoMicros, clock: Hlc, pace: &mut Pace) -> Next {
         if !matches!(self.step, Awaited::Idle) {
             return Next::Wait;
@@ -262,7 +267,7 @@ impl Exchange {
         }
     }
 
-    /// `None` when all slots are done.
+    /// Starts the next portion; `None` if all slots are done.
     fn next_portion(&mut self, clock: Hlc) -> Option<Portion> {
         let slots = self.turns.take(&mut self.left, self.portion_slots);
         if slots.is_empty() {
@@ -300,7 +305,8 @@ impl Exchange {
         Next::Verified { runs: portion.slots.runs(), clock, session }
     }
 
-    /// The peer has answered. `clock` is its clock before it looked, `session` its process.
+    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `session` is
+    /// the id of its process.
     pub(super) fn answered_there(
         &mut self,
         session: u64,
@@ -357,7 +363,7 @@ impl Exchange {
         }
     }
 
-    /// This node's own store has answered.
+    /// Handles a result from the local store.
     pub(super) fn answered_here(&mut self, answer: Answer) -> Result<Option<Next>, Trouble> {
         match (std::mem::replace(&mut self.step, Awaited::Idle), answer) {
             (Awaited::Sums { splits, theirs, .. }, Answer::Sums(mine)) => {
@@ -372,7 +378,7 @@ impl Exchange {
             }
             (Awaited::ListAgain { ranges, theirs }, Answer::Keys { lists, next }) => {
                 if let Some(next) = next {
-                    // So much was written meanwhile that it no longer fits a page: smaller ones do.
+                    // Concurrent writes have pushed the list beyond one page, so retry with smaller ranges.
                     let (covered, rest) = cut(&ranges, Some(next));
                     self.put_back(rest);
                     self.put_back(covered);
@@ -406,7 +412,7 @@ impl Exchange {
         }
     }
 
-    /// Has this side take in what the peer has sent.
+    /// Merges the records that the peer sent into the local store.
     fn store(&mut self, entries: Vec<Entry>, is_last: bool) -> Result<Option<Next>, Trouble> {
         let Some(portion) = self.portion.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
         if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
@@ -418,7 +424,7 @@ impl Exchange {
         Ok(Some(Next::Ask { here, there: None }))
     }
 
-    /// Has the peer take in what this side has read.
+    /// Sends locally read records to the peer to merge.
     fn send(&mut self, entries: Vec<Entry>, is_last: bool) -> Option<Next> {
         if entries.is_empty() {
             return None;
@@ -428,18 +434,20 @@ impl Exchange {
         Some(Next::Ask { here: None, there: Some(Work::Merge(entries)) })
     }
 
-    /// One side has said what it has of `key`; the other one, too, if that was `first`.
+    /// Handles one side's bucket digests for `key`. `first` holds those of the other side, if they have
+    /// arrived.
     fn take_outline(&mut self, key: LargeKey, first: Option<Outline>, outline: Outline, is_mine: bool) {
         let (Some(first), Some(portion)) = (first, &mut self.portion) else {
             return self.step = Awaited::Outlines { key, first: Some(outline) };
         };
-        // Who has less sends first: afterwards it would send back all that it has got.
+        // The side with fewer elements sends first. Otherwise it would send back everything that it had just
+        // received.
         let has_less = (outline.0.len() < first.0.len()) == is_mine;
         let want = WantElements { key, unlike: first.unlike(&outline), from: Place::FIRST };
         portion.elements = vec![(want.clone(), has_less), (want, !has_less)];
     }
 
-    /// Elements that a page had no room for are sent next.
+    /// Queues the elements that did not fit in the page as the next transfer.
     fn put_back_elements(
         &mut self,
         want: WantElements,
@@ -491,7 +499,7 @@ impl Exchange {
         }
     }
 
-    /// Ranges that a page had no room for are listed next.
+    /// Queues the ranges that did not fit in the page to be listed next.
     fn put_back(&mut self, ranges: Vec<PrefixRange>) {
         if let Some(portion) = &mut self.portion {
             let tasks = ranges.into_iter().map(|range| Task::List(range, KEYS_MAX as u64));

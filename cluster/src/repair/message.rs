@@ -1,30 +1,36 @@
-//! The messages of an exchange and their bytes.
+//! Anti-entropy messages and their wire format.
 //!
 //! ```text
 //! request   1 | id varint | work
-//!   work      1 sums     count u16 × { range | parts u8 }
-//!             2 keys     count u16 × range
-//!             3 fetch    count u16 × want
-//!             4 merge    count u16 × entry
-//!             5 mark     count u16 × { slot u16 | clock u64 }
-//!             6 outline  range | hash u64
-//!             7 elements range | hash u64 | buckets u16 | count u16 × bucket u16 | element
-//! answer    2 | id varint | session u64 | clock u64 | answer
-//!   answer    1 sums     count u16 × { keys varint | sum u64, if there are keys }
-//!             2 keys     place | count u16 × { count u16 × { hash u64 | digest u64 | version | is large u8 } }
-//!             3 records  place | count u16 × entry
-//!             4 merged   count u16 × u16
+//!   work      1 digests         count u16 × { range | parts u8 }
+//!             2 keys            count u16 × range
+//!             3 fetch           count u16 × want
+//!             4 merge           count u16 × entry
+//!             5 mark            count u16 × { slot u16 | clock u64 }
+//!             6 bucket digests  range | hash u64
+//!             7 elements        range | hash u64 | buckets u16 | count u16 × bucket u16 | element
+//! reply     2 | id varint | process id u64 | clock u64 | result
+//!   result    1 digests         count u16 × { keys varint | sum u64, if there are keys }
+//!             2 keys            cursor | count u16 × { count u16 × { hash u64 | digest u64 | version | is large u8 } }
+//!             3 records         cursor | count u16 × entry
+//!             4 merged          count u16 × u16
 //!             5 marked
-//!             6 outline  count u16 × sum u64
-//!             7 elements (0 ∣ 1 | element) | count u16 × entry, one at most
-//! refused   3 | id varint | reason u8
-//! verified  4 | session u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
+//!             6 bucket digests  count u16 × sum u64
+//!             7 elements        (0 ∣ 1 | element) | count u16 × entry, one at most
+//! rejected  3 | id varint | reason u8
+//! verified  4 | process id u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
 //! wanted    5 | count u16 × { first slot u16 | last slot u16 }
 //! compare   6 | count u16 × { first slot u16 | last slot u16 }
 //! ```
-//! A range is the varint of the gap from the end of the range before it in the message (modulo 2^32, the first from 0)
-//! and the varint of its length; a want is a range | count u16 × hash u64; an element is its kind u8 | u128 BE; a place is 0, or 1 | index u16 | prefix varint; an entry is its database, and length
-//! varint and bytes of key and record. Varints are in LEB128, fixed integers little-endian.
+//!
+//! - A range is two varints: the gap from the end of the previous range in the message (modulo 2^32; from 0
+//!   for the first), and the length.
+//! - A want is `range | count u16 × hash u64`.
+//! - An element is an element ID: `kind u8 | u128 BE`.
+//! - A cursor is `0`, or `1 | index u16 | prefix varint`.
+//! - An entry is the database, then the key and the record, each as a varint length followed by the bytes.
+//!
+//! Varints are LEB128, and fixed-width integers are little-endian.
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
 use gyre_storage::{Hlc, OUTLINE_MAX, Outline, PREFIX_END, Place, Record, Slot, SlotRun, Unlike, Version};
@@ -35,66 +41,69 @@ use super::work::{
 };
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
-/// Runs of slots in one message: no two neighbours of the 16,384 stand alone.
+/// Maximum number of slot runs in a message. Adjacent slots merge into one run, so 16,384 slots form at most
+/// half as many.
 const RUNS_MAX: usize = 8_192;
 
-/// Why a peer does not do what it was asked.
+/// Why a peer rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// By its ring it, or the asking node, is no replica of a slot concerned.
+    /// In the peer's ring, either the peer or the requester is not a replica of a requested slot.
     #[error("by its ring one of the two is no replica")]
     NotReplica,
-    /// It has too much to do.
+    /// The peer's request queue is full.
     #[error("it has too much to do")]
     Overloaded,
-    /// Its store failed.
+    /// The peer's store failed.
     #[error("its store failed")]
     Storage,
 }
 
-/// A message between two nodes that exchange what they hold.
+/// A message of the anti-entropy protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairMessage {
-    /// Do this step. Answered by [`RepairMessage::Answer`] or [`RepairMessage::Refused`].
+    /// Requests one step. The reply is [`RepairMessage::Answer`] or [`RepairMessage::Refused`].
     Request {
-        /// Names the answer; chosen by the asking node.
+        /// Request id, chosen by the requester and echoed in the reply.
         id: u64,
         work: Work,
     },
-    /// The step is done.
+    /// The result of a step.
     Answer {
         id: u64,
-        /// Names the answering process: another after each restart, before which it may have lost rows.
+        /// The id of the replying process. It changes on every restart, in which the node may have lost rows.
         session: u64,
-        /// Its hybrid clock when it began the step.
+        /// The peer's hybrid logical clock at the start of the step.
         clock: Hlc,
         answer: Answer,
     },
-    /// The step was not done.
+    /// The step was rejected or failed.
     Refused { id: u64, reason: Refusal },
-    /// An exchange over these slots has ended well: what either side held at `clock`, by the clocks of both, both hold.
+    /// These slots have been synchronized: both sides now hold everything that either held at `clock`, by
+    /// both of their clocks.
     Verified {
-        /// The session of the receiver that took part.
+        /// The id of the receiver's process that took part.
         session: u64,
-        /// When it began.
+        /// When the comparison started.
         clock: Hlc,
-        /// The slots, ascending.
+        /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
-    /// Begin an exchange with me over these slots soon, as the one of us two who does.
+    /// Asks the pair's initiator to start a session over these slots soon.
     Wanted {
-        /// The slots, ascending.
+        /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
-    /// An operator wants these slots compared: do so soon, with everybody who shares some with you.
+    /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
+    /// any of them.
     Compare {
-        /// The slots, ascending.
+        /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
 }
 
 impl RepairMessage {
-    /// Appends the message's bytes.
+    /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             RepairMessage::Request { id, work } => {
@@ -135,7 +144,7 @@ impl RepairMessage {
         }
     }
 
-    /// Reads a message, all of `bytes`. Nothing is allocated that the bytes do not pay for.
+    /// Decodes a message that spans all of `bytes`. Allocation is proportional to the input length.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let message = take_message(&mut reader)?;
@@ -268,7 +277,7 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
 
-/// A want of up to `left` hashes, which it leaves less of.
+/// Decodes a `Want` of at most `left` hashes, and subtracts their number from `left`.
 fn take_want(reader: &mut Reader<'_>, ranges: &mut Ranges, left: &mut usize) -> Result<Want, Malformed> {
     let range = ranges.take(reader)?;
     let hashes = reader.list(*left, Reader::u64)?;
@@ -357,7 +366,7 @@ fn take_answer(reader: &mut Reader<'_>) -> Result<Answer, Malformed> {
     })
 }
 
-/// Ranges of one message, each relative to the one before.
+/// Delta coder for the ranges of one message: each is relative to the previous one.
 #[derive(Default)]
 struct Ranges {
     end: u64,

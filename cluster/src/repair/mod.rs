@@ -1,25 +1,28 @@
-//! Repair: replicas of a slot become equal without anybody reading or writing it.
+//! Anti-entropy with Merkle trees (DeCandia et al. 2007, section 4.7): the replicas of a slot converge
+//! without any client reads or writes.
 //!
-//! Every two nodes that share slots compare what they hold of them, every [`interval`](RepairConfig::interval), and soon
-//! for slots that are [marked](gyre_storage::Store::marked_slots) since some hint could not be kept. What they compare
-//! are sums over ranges of ring positions (the store keeps them up; any range has one, however finely either side cuts
-//! its tree), then the keys of the ranges that differ; then they send each other the rows that differ, both ways.
-//! Merkle trees for this are Dynamo's (DeCandia et al. 2007, section 4.7). Here the hash of a range is a sum of strong
-//! hashes instead of a hash of hashes: so any range can be compared with any other, of whatever depth the trees are, and
-//! there is no tree to be exchanged node by node. Of a large collection each side tells sums of its elements, in parts, and is sent
-//! the parts that differ. A sum is no protection against keys that are chosen so that their
-//! hashes cancel out; whoever can choose them can also delete the keys.
+//! Every pair of nodes that share slots compares them once per [`interval`](RepairConfig::interval), and
+//! promptly for slots that are [marked for repair](gyre_storage::Store::marked_slots) because a hint could
+//! not be kept. The nodes compare digests of ranges of ring positions, which the store maintains, then the
+//! keys of the ranges that differ, and finally send the differing rows in both directions. For a large
+//! collection they compare digests of buckets of elements, and send only the buckets that differ.
 //!
-//! Of two nodes one *drives* (a hash of both ids decides), the other [serves](serve) single steps without remembering
-//! anything. So there is one exchange between two nodes at a time, and what the driver knows is bounded: the ranges of one
-//! descent and the records of one step. An [exchange](exchange) goes through the slots in portions; what is compared stays
-//! so when the next portion fails, and is remembered across restarts ([`Verified`]). Everything is paced by one token
-//! bucket per node, for steps driven and served.
+//! Unlike in Dynamo, the digest of a range is a sum of strong hashes, not a hash of hashes. Any range can
+//! therefore be compared, whatever the shape and depth of either tree, and trees need not be exchanged node
+//! by node. A sum does not resist keys chosen so that their hashes cancel, but an attacker able to write such
+//! keys could also delete them.
 //!
-//! Marked slots that this node is no replica of are [another matter](stray): it stood in for all of their replicas.
+//! A hash of both node ids selects the *initiator* of each pair. The other node [serves](serve) individual
+//! steps statelessly. A pair thus runs one session at a time, and the initiator's state is bounded by the
+//! ranges of one descent and the records of one step. A [session](exchange) processes the slots in portions.
+//! A completed portion stays verified if a later one fails, and across restarts ([`Verified`]). One token
+//! bucket per node limits both initiated and served steps.
 //!
-//! It is a state machine: the shell calls [`step`](Repair::step) now and then (see [`wait`](Repair::wait)), hands messages
-//! and results in, and carries the effects out.
+//! Marked slots that this node does not replicate are [handled separately](stray): it was the fallback for
+//! all of their replicas.
+//!
+//! This is a state machine. The shell calls [`step`](Repair::step) periodically (see [`wait`](Repair::wait)),
+//! passes in messages and results, and performs the effects.
 
 mod compare;
 mod exchange;
@@ -60,28 +63,29 @@ use pair::{Pair, drives};
 use serve::Served;
 use stray::Stray;
 
-/// How often two nodes compare the slots they share, unless configured otherwise.
+/// Default interval between the anti-entropy sessions of a pair of nodes.
 pub const INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
-/// Records a second that a node sends and takes in for repair, unless configured otherwise: as many as it hands over
-/// for hints.
+/// Default number of records per second that a node sends and receives for anti-entropy; equal to the hint
+/// replay rate.
 pub const RATE_DEFAULT: u32 = 2_000;
-/// How often the marks of slots are read.
+/// Interval between reads of the repair marks.
 const MARKS_EVERY: Duration = Duration::from_secs(5);
-/// Verified times are saved no more often.
+/// Minimum interval between periodic saves of the verified times.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
-/// The settings of repair.
+/// The settings of anti-entropy.
 #[derive(Clone, Copy, Debug)]
 pub struct RepairConfig {
     /// This node.
     pub node: NodeId,
-    /// Names this process: another after each restart.
+    /// The id of this process. It changes on every restart.
     pub session: u64,
-    /// The actor of this node's counter cells.
+    /// The actor id for this node's counter cells.
     pub actor: u64,
-    /// How often two nodes compare the slots they share; zero is never, unless asked to or for marked slots.
+    /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
+    /// for repair.
     pub interval: Duration,
-    /// Records a second; at least 1.
+    /// Records per second; at least 1.
     pub rate: u32,
 }
 
@@ -92,18 +96,18 @@ impl RepairConfig {
     }
 }
 
-/// Names a step in the call that brings its result. Opaque to the shell.
+/// Matches the result of a step to its request. Opaque to the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkId(Asker);
 
-/// For whom a step is.
+/// The origin of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asker {
     Exchange {
         peer: NodeId,
         id: u64,
     },
-    /// The rows that are kept here for others.
+    /// The handoff of orphaned rows.
     Stray {
         id: u64,
     },
@@ -114,51 +118,53 @@ enum Asker {
     },
 }
 
-/// What the shell shall do.
+/// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Send this message, without waiting for anything.
+    /// Send a message without waiting for a reply.
     Send {
         to: NodeId,
         /// The encoded [`RepairMessage`].
         bytes: Vec<u8>,
     },
-    /// Do this step with the node's store, where it may wait for the disk ([`Work::run`]); answered by
+    /// Run this step against the local store, on a thread that may block ([`Work::run`]). Pass the result to
     /// [`Repair::worked`].
     Work {
-        /// Names the result.
+        /// Identifies the result.
         ticket: WorkId,
         work: Work,
     },
-    /// Read which slots are marked; answered by [`Repair::marked`].
+    /// Read the slots that are marked for repair. Pass the result to [`Repair::marked`].
     ReadMarks,
-    /// Remove these marks ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). Not answered.
+    /// Clear these marks ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). No result is expected.
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Forget these records, which were kept for others ([`Store::forget`](gyre_storage::Store::forget)). Not answered.
+    /// Delete these records, which were held for other nodes
+    /// ([`Store::forget`](gyre_storage::Store::forget)). No result is expected.
     Forget(Vec<Entry>),
-    /// Save these verified times, on stable storage together with every row committed before; answered by
+    /// Persist these verified times, together with every row committed earlier. Pass the result to
     /// [`Repair::saved`].
     Save(Vec<u8>),
-    /// For the log: an exchange has ended.
+    /// Log that a session has ended.
     Ended {
         peer: NodeId,
         moved: Moved,
-        /// Why before its end, if so.
+        /// Why the session was aborted, if it was.
         trouble: Option<Trouble>,
     },
 }
 
-/// A marked slot.
+/// A slot marked for repair.
 #[derive(Clone, Copy, Debug)]
 struct Mark {
-    /// The mark, as it is stored.
+    /// The stored value of the mark.
     clock: Hlc,
-    /// When it was first seen so, by this node's hybrid clock and by its other one. What it stands for was stored before.
+    /// When this value was first read, by the hybrid logical and the monotonic clock. The rows that caused
+    /// the mark were stored earlier.
     seen: Hlc,
     seen_at: MonoMicros,
 }
 
-/// Repair of one node. See the [module](self).
+/// The anti-entropy state machine of one node. See the [module](self).
 #[derive(Debug)]
 pub struct Repair {
     config: RepairConfig,
@@ -166,18 +172,18 @@ pub struct Repair {
     /// The slots this node is a replica of.
     own: SlotSet,
     pairs: BTreeMap<NodeId, Pair>,
-    /// Who is alive, whether it shares slots with this node or not.
+    /// Live peers, whether or not they share slots with this node.
     up: BTreeSet<NodeId>,
-    /// Whose data the others count on no more ([`crate::topology::Lapse`]): they come back empty, so nothing waits for them.
+    /// Expired members ([`crate::topology::Lapse`]). They will rejoin empty, so no handoff waits for them.
     lapsed: BTreeSet<NodeId>,
     verified: Verified,
-    /// What was saved last, and what is being saved.
+    /// The verified times last persisted, and those being persisted.
     durable: Arc<Verified>,
     saving: Option<Verified>,
     is_changed: bool,
     save_at: MonoMicros,
     pace: Pace,
-    /// Something waits for tokens.
+    /// Whether any work is waiting for the rate limiter.
     is_slowed: bool,
     last_id: u64,
     served: Served,
@@ -190,7 +196,8 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Nothing compared but what `verified` says; every node counts as down until [`peer_up`](Repair::peer_up).
+    /// Creates the state machine from the persisted `verified` times. Every node is considered down until
+    /// [`peer_up`](Repair::peer_up).
     pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: Verified, now: MonoMicros) -> Repair {
         let mut repair = Repair {
             config,
@@ -219,7 +226,7 @@ impl Repair {
         repair
     }
 
-    /// Uses a new ring. Exchanges over slots that are no longer shared end.
+    /// Sets the ring. Aborts the sessions with peers whose shared slots have changed.
     pub fn set_ring(&mut self, now: MonoMicros, ring: Arc<Ring>, effects: &mut Vec<Effect>) {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
@@ -236,7 +243,7 @@ impl Repair {
         self.stray = None;
     }
 
-    /// Hands rows of others over without these members from now on.
+    /// Sets the expired members, which the handoff of orphaned rows skips.
     pub fn set_lapsed(&mut self, lapsed: BTreeSet<NodeId>) {
         self.lapsed = lapsed;
     }
@@ -266,7 +273,7 @@ impl Repair {
         self.ring = ring;
     }
 
-    /// Uses another interval and another rate from now on.
+    /// Sets the session interval and the rate, in records per second.
     pub fn set_limits(&mut self, now: MonoMicros, interval: Duration, rate: u32) {
         self.pace.set_rate(rate);
         self.config.rate = rate;
@@ -276,7 +283,7 @@ impl Repair {
         }
     }
 
-    /// `peer` counts as alive. May be told again and again.
+    /// Marks `peer` as up. Idempotent.
     pub fn peer_up(&mut self, peer: NodeId) {
         self.up.insert(peer);
         if let Some(pair) = self.pairs.get_mut(&peer) {
@@ -284,7 +291,7 @@ impl Repair {
         }
     }
 
-    /// `peer` counts as down. May be told again and again.
+    /// Marks `peer` as down. Idempotent.
     pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId, effects: &mut Vec<Effect>) {
         if !self.up.remove(&peer) {
             return;
@@ -299,7 +306,8 @@ impl Repair {
         self.end(now, peer, Some(Trouble::PeerLost), effects);
     }
 
-    /// Compares those of `slots` that this node shares with others soon, with each of them. Answers with how many.
+    /// Schedules anti-entropy for `slots` with every peer that shares any of them. Returns the number of such
+    /// peers.
     pub fn request(&mut self, slots: &SlotSet) -> usize {
         let mut count = 0;
         for pair in self.pairs.values_mut() {
@@ -311,8 +319,8 @@ impl Repair {
         count
     }
 
-    /// As [`request`](Repair::request), of all replicas of `slots` among each other. Answers how many nodes, this one
-    /// included, are to do so.
+    /// Like [`request`](Repair::request), but between all pairs of live replicas of `slots`. Returns the
+    /// number of those replicas, which may include this node.
     pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<Effect>) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
@@ -325,16 +333,16 @@ impl Repair {
         count
     }
 
-    /// How many bytes of messages have arrived since the start.
+    /// Total bytes of messages received since the start.
     #[must_use]
     pub fn received(&self) -> u64 {
         self.totals.bytes_received
     }
 
-    /// A message of `from` has arrived.
+    /// Handles a message from the peer `from`.
     ///
     /// # Errors
-    /// [`Malformed`] bytes are refused; nothing is changed.
+    /// Returns [`Malformed`], and changes nothing, if `bytes` do not decode.
     pub fn receive(
         &mut self,
         now: MonoMicros,
@@ -362,7 +370,7 @@ impl Repair {
                     self.verified.note(from, &runs, clock);
                     self.is_changed = true;
                     if pair.wanted.is_empty() {
-                        // That was the last: somebody may wait for it.
+                        // All requested slots are done. Save at once, since the requester may be waiting.
                         self.save_at = now;
                     }
                 }
@@ -384,7 +392,7 @@ impl Repair {
         Ok(())
     }
 
-    /// A step is done; `None` says that the store failed.
+    /// Handles the result of a local step; `None` if the store failed.
     pub fn worked(
         &mut self,
         now: MonoMicros,
@@ -401,7 +409,7 @@ impl Repair {
         self.go_on(now, clock, effects);
     }
 
-    /// The slots that are marked; `None` says that the store failed.
+    /// Handles the result of [`Effect::ReadMarks`]; `None` if the store failed.
     pub fn marked(
         &mut self,
         now: MonoMicros,
@@ -420,7 +428,7 @@ impl Repair {
         self.want_marked(effects);
     }
 
-    /// The verified times are saved, or could not be.
+    /// Handles the result of [`Effect::Save`].
     pub fn saved(&mut self, is_saved: bool) {
         let Some(saved) = self.saving.take() else { return };
         if is_saved {
@@ -430,7 +438,7 @@ impl Repair {
         }
     }
 
-    /// The verified times as they were saved last: what may be relied upon whatever happens to this node or its peers.
+    /// The last persisted verified times. They remain valid if this node or its peers crash.
     pub fn verified(&self) -> &Arc<Verified> {
         &self.durable
     }

@@ -1,23 +1,26 @@
-//! How fast a node exchanges: a token bucket for everything it sends, takes in or lists, for itself and for its peers.
+//! The anti-entropy rate limiter: one token bucket for everything that a node sends, receives or lists, as
+//! initiator and on behalf of peers.
 
 use crate::time::MonoMicros;
 
-/// What a record costs, that is sent or stored; what a listed key and a compared part of a range cost is a part of it.
+/// Cost of sending or storing a record, in tokens. Listing a key and comparing a subrange cost a fraction of
+/// it.
 const RECORD: i64 = 64;
-/// Listing a key reads it.
+/// Cost of listing a key, which reads it.
 const KEY: i64 = 8;
-/// Comparing a part reads a few sums.
+/// Cost of comparing a subrange, which reads a few digests.
 const PART: i64 = 1;
-/// The bucket holds the tokens of this part of a second, so that a pause is not followed by a flood.
+/// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
 const BURST_SHARE: i64 = 10;
 const SECOND: i64 = 1_000_000;
 
-/// The bucket. Whoever finds it not empty may take what a step costs, which then is a debt; so steps need not fit it.
+/// A token bucket that can go into debt. A step may start whenever the level is positive, so it may cost more
+/// than the capacity.
 #[derive(Debug)]
 pub(super) struct Pace {
-    /// Records a second.
+    /// Records per second.
     rate: i64,
-    /// Millionths of a token.
+    /// The level, in millionths of a token.
     tokens: i64,
     filled_at: MonoMicros,
 }
@@ -31,7 +34,7 @@ impl Pace {
         self.rate = i64::from(rate.max(1));
     }
 
-    /// Whether something may be done now.
+    /// Refills the bucket and returns whether a step may start.
     pub(super) fn is_free(&mut self, now: MonoMicros) -> bool {
         let elapsed = i64::try_from(now.micros_since(self.filled_at)).unwrap_or(i64::MAX);
         self.filled_at = self.filled_at.max(now);

@@ -1,4 +1,4 @@
-//! This node and another one with which it shares slots.
+//! The anti-entropy state of this node and one peer with which it shares slots.
 
 use std::time::Duration;
 
@@ -8,15 +8,15 @@ use super::exchange::{Exchange, PORTION_KEYS_MAX, Trouble};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// How soon after a start two nodes compare what they hold: when the worst of the start is over.
+/// Delay of the first session after a start, so that it avoids the startup load.
 const FIRST_AFTER: Duration = Duration::from_secs(5);
-/// Not all pairs at once.
+/// Jitter added to that delay, so that pairs do not all start at once.
 const FIRST_SPREAD_MS: u64 = 10_000;
-/// How long a pair is left alone after its first failure; doubled with each further one.
+/// Backoff after a pair's first failure; it doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
-/// What is waited for on behalf of an exchange.
+/// The outstanding step of a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) id: u64,
@@ -25,26 +25,26 @@ pub(super) struct Waiting {
     pub(super) until: MonoMicros,
 }
 
-/// This node and a peer.
+/// The anti-entropy state for one peer.
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) is_up: bool,
-    /// Whether this node drives.
+    /// Whether this node is the initiator.
     pub(super) drives: bool,
     pub(super) shared: SlotSet,
-    /// Slots that are to be compared soon.
+    /// Slots to compare ahead of the periodic session.
     pub(super) wanted: SlotSet,
-    /// When all are.
+    /// When the next periodic session over all shared slots is due.
     pub(super) due_at: MonoMicros,
     pub(super) exchange: Option<Exchange>,
     pub(super) waiting: Option<Waiting>,
-    /// Nothing before.
+    /// End of the backoff.
     pub(super) paused_until: MonoMicros,
     pub(super) failures: u32,
     pub(super) trouble: Option<Trouble>,
-    /// When the peer was last told that slots are wanted.
+    /// When the peer was last asked to start a session for `wanted`.
     pub(super) asked_at: Option<MonoMicros>,
-    /// When slots were last found equal, or made so.
+    /// When any slots were last verified.
     pub(super) verified_at: Option<MonoMicros>,
     pub(super) completed: u64,
     pub(super) portion_keys_max: u64,
@@ -80,7 +80,7 @@ impl Pair {
         }
     }
 
-    /// Has `slots` compared soon.
+    /// Schedules `slots` for a prompt comparison.
     pub(super) fn want(&mut self, slots: &SlotSet) {
         let before = self.wanted.len();
         let mut slots = slots.clone();
@@ -93,7 +93,7 @@ impl Pair {
         }
     }
 
-    /// It has failed: leaves it alone for a while.
+    /// Backs off after a failure.
     pub(super) fn pause(&mut self, now: MonoMicros) {
         let pause = PAUSE_MIN.saturating_mul(1 << self.failures.min(10)).min(PAUSE_MAX);
         self.failures = self.failures.saturating_add(1);
@@ -101,7 +101,7 @@ impl Pair {
     }
 }
 
-/// Whether `node` drives the exchange with `peer`: so that each drives about half of its exchanges.
+/// Whether `node` initiates the sessions with `peer`. Each node initiates about half of its sessions.
 pub(super) fn drives(node: NodeId, peer: NodeId) -> bool {
     let is_swapped = (node.0 ^ peer.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 1;
     (node < peer) != is_swapped

@@ -1,15 +1,15 @@
-//! What repair needs of a replica's store.
+//! The storage interface of anti-entropy.
 
 use gyre_storage::tree::{PrefixRange, RangeSum};
 use gyre_storage::{Row, StorageError, Store};
 
-/// A store with its tree. The server's is [`Store`]; the simulation distorts it.
+/// A store with Merkle trees. The server uses [`Store`]; the simulation substitutes a faulty implementation.
 pub trait ReplicaStore {
-    /// What is read, and marked.
+    /// The underlying store, for reads and repair marks.
     fn held(&self) -> &Store;
-    /// The sums of `ranges`, of all rows stored when it is called.
+    /// The Merkle digests of `ranges`, covering all rows stored before the call.
     fn sums(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeSum>, StorageError>;
-    /// Stores rows, all or none.
+    /// Stores rows atomically.
     fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;
 }
 

@@ -1,4 +1,4 @@
-//! Who exchanges with whom, and when; and how exchanges go on and end.
+//! Schedules anti-entropy sessions, and advances and ends them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,18 +14,19 @@ use super::{Asker, Effect, MARKS_EVERY, Repair, SAVE_EVERY, WorkId};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Exchanges that a node drives at a time.
+/// Maximum number of concurrent sessions that a node initiates.
 const EXCHANGES_MAX: usize = 4;
-/// How long a step may take: it may have to hash many keys anew, and wait its turn at a peer that serves others.
+/// Step timeout. A step may have to rehash many keys, and may queue at a peer that serves other nodes.
 const STEP_TIME_MAX: Duration = Duration::from_secs(60);
-/// How often a peer is told which slots are wanted of it: it may not have heard yet that they are shared.
+/// Interval between repeated session requests to an initiator, which may not know yet that it shares the
+/// slots.
 const ASK_EVERY: Duration = Duration::from_secs(3);
-/// How soon to step again while something waits for tokens, and while nothing does.
+/// Step interval with and without work that waits for the rate limiter.
 const WAIT_BUSY: Duration = Duration::from_millis(20);
 const WAIT_IDLE: Duration = Duration::from_millis(500);
 
 impl Repair {
-    /// Goes on as far as the time allows. `clock` is this node's hybrid clock.
+    /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
     pub fn step(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
         self.end_late(now, effects);
         self.begin_due(now, clock);
@@ -40,12 +41,12 @@ impl Repair {
         self.save(now, effects);
     }
 
-    /// How long to wait before the next [`step`](Repair::step), at most; sooner does no harm.
+    /// The maximum delay before the next [`step`](Repair::step). Stepping earlier is harmless.
     pub fn wait(&self) -> Duration {
         if self.is_slowed { WAIT_BUSY } else { WAIT_IDLE }
     }
 
-    /// Everything that waits for nothing but tokens goes on.
+    /// Resumes all work that waits only for the rate limiter.
     pub(super) fn go_on(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
         self.serve(now, clock, effects);
         self.is_slowed = self.served.is_waiting();
@@ -78,7 +79,7 @@ impl Repair {
             let mut slots = std::mem::take(&mut pair.wanted);
             if !interval.is_zero() && now >= pair.due_at {
                 pair.due_at = now + interval;
-                // What was compared before a restart, or on request, is not due yet.
+                // Skip slots that were verified recently, before a restart or on request.
                 let half = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
                 let lately = Hlc::from_millis(clock.millis().saturating_sub(half));
                 let mut due = pair.shared.clone();
@@ -87,7 +88,7 @@ impl Repair {
             }
             if !slots.is_empty() {
                 let turns = Turns::new(self.config.node, peer, self.ring.members());
-                // Seeds that differ in a few bits alone begin with much the same numbers; forks of them do not.
+                // Seeds that differ in only a few bits start with similar numbers; their forks do not.
                 let random = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
                 pair.exchange = Some(Exchange::new(slots, turns, random, pair.portion_keys_max, now));
                 running += 1;
@@ -95,7 +96,7 @@ impl Repair {
         }
     }
 
-    /// Of pairs that the other drives, it is told what is wanted.
+    /// Where the peer is the initiator, asks it to start a session for the wanted slots.
     fn ask_drivers(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let is_due = |pair: &Pair| {
             let is_silent = pair.asked_at.is_none_or(|at| now.since(at) >= ASK_EVERY);
@@ -152,7 +153,7 @@ impl Repair {
         }
     }
 
-    /// A peer has answered, or refused.
+    /// Handles a peer's reply or rejection.
     pub(super) fn answered(
         &mut self,
         now: MonoMicros,
@@ -210,7 +211,7 @@ impl Repair {
         }
     }
 
-    /// Ends the exchange with `peer`, if there is one. What it has not compared is wanted still.
+    /// Ends the session with `peer`, if any. Its unfinished slots stay scheduled.
     pub(super) fn end(
         &mut self,
         now: MonoMicros,
@@ -259,8 +260,9 @@ impl Repair {
         }
     }
 
-    /// Marked slots are compared soon, unless a replica of them is down: while it is, there are marks without end, and
-    /// most likely it is the one that misses something. Marks of slots that have been compared since go.
+    /// Schedules the slots marked for repair, and clears the marks of slots verified since they were marked.
+    /// A slot waits while one of its replicas is down: new marks keep arriving during the outage, and that
+    /// replica is most likely the one that missed rows.
     pub(super) fn want_marked(&mut self, effects: &mut Vec<Effect>) {
         let mut wanted: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         let mut settled: Vec<(Slot, Hlc)> = Vec::new();

@@ -1,5 +1,5 @@
-//! The serving side: steps that peers ask for, one by one. Nothing is remembered between two steps of an exchange; only
-//! how many run at once, how many wait, and how fast they go is decided here.
+//! The responder's side of anti-entropy: runs the individual steps that peers request. It keeps no session
+//! state between steps, and only limits concurrency, queue length and rate.
 
 use std::collections::VecDeque;
 
@@ -11,14 +11,15 @@ use super::{Asker, Effect, Repair, WorkId};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Steps that run at once.
+/// Maximum number of concurrent steps.
 const RUNNING_MAX: usize = 4;
-/// Steps that wait. A peer has one exchange with this node and so one step, or two while it hands over what it kept.
+/// Maximum number of queued steps. A peer runs one session with this node and so has one step outstanding, or
+/// two while it also hands off orphaned rows.
 const WAITING_MAX: usize = 1_024;
-/// Steps of one peer.
+/// Maximum number of queued steps per peer.
 const PEER_MAX: usize = 4;
 
-/// What peers have asked for.
+/// The queue of steps that peers have requested.
 #[derive(Debug, Default)]
 pub(super) struct Served {
     waiting: VecDeque<(NodeId, u64, Work)>,
@@ -26,7 +27,7 @@ pub(super) struct Served {
 }
 
 impl Served {
-    /// Whether steps wait for tokens (rather than for others to end).
+    /// Whether steps are waiting for the rate limiter, as opposed to the concurrency limit.
     pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty() && self.running < RUNNING_MAX
     }
@@ -35,7 +36,7 @@ impl Served {
         self.waiting.len()
     }
 
-    /// Forgets what waits for `peer`.
+    /// Drops the queued steps of `peer`.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.waiting.retain(|(from, ..)| *from != peer);
     }
@@ -69,8 +70,8 @@ impl Repair {
         self.serve(now, clock, effects);
     }
 
-    /// Rows are shown to other replicas of their slots only; they are taken, as are marks, from any member, which may
-    /// have stood in.
+    /// Authorizes a request. Only another replica of a slot may read its rows. Any member may send rows and
+    /// marks, because it may have been a fallback.
     fn may_ask(&self, from: NodeId, work: &Work) -> bool {
         match work {
             Work::Merge(_) | Work::Mark(_) => {
@@ -83,7 +84,7 @@ impl Repair {
         }
     }
 
-    /// Begins steps that wait, as fast as this node goes.
+    /// Starts queued steps, within the rate and concurrency limits.
     pub(super) fn serve(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
         while self.served.running < RUNNING_MAX
             && !self.served.waiting.is_empty()

@@ -1,4 +1,4 @@
-//! What repair does and has done, for an operator.
+//! Anti-entropy status and statistics for operators.
 
 use gyre_storage::{Hlc, Slot};
 
@@ -7,28 +7,28 @@ use super::exchange::{Moved, Trouble};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// What was counted since the start. Only grows.
+/// Monotonic counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Exchanges that this node drove to their end.
+    /// Sessions that this node initiated and completed.
     pub completed: u64,
-    /// Exchanges that it had to break off.
+    /// Sessions that it initiated and aborted.
     pub failed: u64,
     /// Rows sent to peers.
     pub rows_sent: u64,
-    /// Rows that peers have sent.
+    /// Rows received from peers.
     pub rows_received: u64,
-    /// Bytes of messages sent, of whatever kind.
+    /// Bytes sent, in messages of all kinds.
     pub bytes_sent: u64,
-    /// Bytes of messages that have arrived.
+    /// Bytes received.
     pub bytes_received: u64,
-    /// Keys that were compared one by one, as driver.
+    /// Keys compared individually, as initiator.
     pub keys_compared: u64,
-    /// Ranges whose sums were compared, as driver.
+    /// Ranges whose digests were compared, as initiator.
     pub ranges_compared: u64,
     /// Steps served for peers.
     pub served: u64,
-    /// Marked slots of others whose rows were handed over.
+    /// Marked slots whose orphaned rows were handed off to their replicas.
     pub strays: u64,
 }
 
@@ -41,72 +41,72 @@ impl Totals {
     }
 }
 
-/// What goes on between this node and a peer.
+/// The state of anti-entropy between this node and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PairState {
-    /// An exchange is under way.
+    /// A session is running.
     Running {
         /// Slots compared.
         done: usize,
-        /// Slots to compare in all.
+        /// Total number of slots in the session.
         total: usize,
         moved: Moved,
-        /// How long it has gone on, in milliseconds.
+        /// The duration of the session so far, in milliseconds.
         for_ms: u64,
     },
-    /// An exchange is wanted and begins soon, by whoever of the two drives.
+    /// A session has been requested, and the pair's initiator will start it soon.
     Waiting,
     /// The peer is down.
     Down,
-    /// Nothing.
+    /// No session is running or requested.
     Idle,
 }
 
-/// This node and a peer that it shares slots with.
+/// The anti-entropy status for one peer that shares slots with this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PairStatus {
     pub peer: NodeId,
-    /// Whether this node drives their exchanges.
+    /// Whether this node initiates their sessions.
     pub drives: bool,
-    /// Slots they share.
+    /// Number of shared slots.
     pub slots: usize,
-    /// Slots that are to be compared soon.
+    /// Number of slots scheduled for a prompt comparison.
     pub wanted: usize,
-    /// What goes on.
+    /// The current activity.
     pub state: PairState,
-    /// Exchanges that ended well, driven here.
+    /// Sessions that this node initiated and completed.
     pub completed: u64,
-    /// How often in a row one has failed, and why the last time.
+    /// Number of consecutive failed sessions.
     pub failures: u32,
-    /// Why the last exchange was broken off, if it was.
+    /// Why the last session was aborted, if it was.
     pub trouble: Option<Trouble>,
-    /// How long ago slots were last verified, in milliseconds; `None` if not since the start.
+    /// Milliseconds since any slots were last verified; `None` if none have been since the start.
     pub verified_ms_ago: Option<u64>,
-    /// The slot that was verified longest ago, and as of when; [`Hlc::ZERO`] is never.
+    /// The oldest verified time and its slot. [`Hlc::ZERO`] means never verified.
     pub oldest: (Hlc, Slot),
 }
 
-/// What repair does and has done.
+/// A snapshot of a node's anti-entropy state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairStatus {
-    /// By peer.
+    /// One entry per peer.
     pub pairs: Vec<PairStatus>,
     pub totals: Totals,
-    /// Slots that are marked here.
+    /// Number of slots marked for repair on this node.
     pub marked: usize,
-    /// Steps of peers that wait.
+    /// Number of queued steps requested by peers.
     pub waiting: usize,
 }
 
 impl RepairStatus {
-    /// The slot that was verified longest ago with some peer, and as of when; `None` without other replicas.
+    /// The oldest verified time with any peer, and its slot; `None` if there are no other replicas.
     pub fn oldest(&self) -> Option<(Hlc, Slot)> {
         self.pairs.iter().map(|pair| pair.oldest).min()
     }
 }
 
 impl Repair {
-    /// What goes on. Looks at every slot: not to be asked many times a second.
+    /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
     pub fn status(&self, now: MonoMicros) -> RepairStatus {
         let ms = |since: MonoMicros| now.micros_since(since) / 1_000;
         let mut totals = self.totals;

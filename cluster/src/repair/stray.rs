@@ -1,12 +1,15 @@
-//! Marked slots of which this node is no replica. It has stood in for replicas that were down and there was no room for
-//! hints, or it has coordinated a write and nobody could be asked for a hint. So the rows it keeps may be nowhere else,
-//! and replicas of the slot may miss rows of each other.
+//! Handoff of orphaned rows: handles slots that are marked for repair on a node that does not replicate them.
 //!
-//! It sends all records it holds of such slots to every replica, has every replica mark the slots (so that they compare
-//! them among each other, whatever becomes of this node), and then forgets rows and marks. Replicas take what they lack.
-//! This happens when all replicas of a slot are up, but for those that are to come back empty: these get the rows from the
-//! others. Records in which this node has a counter or sibling cell of its own stay, for
-//! the reason that handoff leaves them (see [`crate::hints`]); sent again, they do no harm.
+//! Such a mark arises when the node was a fallback for replicas that were down and had no space for hints, or
+//! when it coordinated a write and no node could be asked to hold a hint. Its rows may then exist nowhere
+//! else, and the replicas of the slot may differ.
+//!
+//! The node sends all of its records in these slots to every replica, which stores the rows that it lacks. It
+//! then has every replica mark the slots, so that they run anti-entropy with each other even if this node
+//! fails, and deletes its own rows and marks. The handoff starts once all replicas of a slot are up, except
+//! expired members, which rejoin empty and get the rows from the others. Records with one of this node's own
+//! counter or sibling cells are kept, as in hinted handoff (see [`crate::hints`]); sending them again is
+//! harmless.
 
 use std::time::Duration;
 
@@ -22,47 +25,47 @@ use crate::hints::goes_on_from;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// How long all steps for one group of slots may take, with a pause when they do not end.
+/// Timeout of a handoff, renewed whenever records or marks are sent; and the pause after a failure.
 const STRAY_TIME_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 enum StrayStep {
     Idle,
-    /// Which keys are here?
+    /// Listing the local keys.
     List {
         ranges: Vec<PrefixRange>,
     },
     Load {
         wants: Vec<Want>,
     },
-    /// The replica at this place gets the records.
+    /// Sending the records to the replica at index `to`.
     Send {
         entries: Vec<Entry>,
         to: usize,
     },
-    /// The replica at this place marks the slots.
+    /// Having the replica at index `to` mark the slots.
     Mark {
         to: usize,
     },
 }
 
-/// Slots with one set of replicas, being handed over.
+/// The handoff of a group of slots with the same replicas.
 #[derive(Debug)]
 pub(super) struct Stray {
     slots: Vec<(Slot, Hlc)>,
     replicas: Vec<NodeId>,
-    /// What is not listed yet.
+    /// Ranges not yet listed.
     ranges: Vec<PrefixRange>,
     wants: Transfers,
     step: StrayStep,
     id: u64,
-    /// Who is to answer; `None` for this node.
+    /// The peer whose reply is outstanding; `None` for a local step.
     asked: Option<NodeId>,
     pub(super) until: MonoMicros,
 }
 
-/// Replicas, ascending, and marked slots that are theirs.
+/// A sorted replica set and its marked slots.
 type Group = (Vec<NodeId>, Vec<(Slot, Hlc)>);
 
 impl Stray {
@@ -76,7 +79,7 @@ impl Stray {
 }
 
 impl Repair {
-    /// Begins with the first marked slots whose replicas are all up.
+    /// Starts a handoff for the first group of marked slots whose replicas are all up.
     pub(super) fn begin_stray(&mut self, now: MonoMicros) {
         if self.stray.is_some() || now < self.stray_paused_until {
             return;
@@ -110,7 +113,7 @@ impl Repair {
         });
     }
 
-    /// Goes on, if nothing is waited for.
+    /// Starts the next step, unless one is outstanding.
     pub(super) fn advance_stray(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
         let Some(stray) = &mut self.stray else { return };
         if !matches!(stray.step, StrayStep::Idle) {
@@ -156,7 +159,7 @@ impl Repair {
         self.answered_stray(now, answer, effects);
     }
 
-    /// The answer has come that was waited for; `None` if it was refused.
+    /// Handles the result of the outstanding step; `None` if it failed or was rejected.
     pub(super) fn answered_stray(
         &mut self,
         now: MonoMicros,
@@ -188,7 +191,7 @@ impl Repair {
         }
     }
 
-    /// Sends `entries` to the replica at `to`; forgets them when there is none.
+    /// Sends `entries` to the replica at index `to`. After the last replica, deletes them locally.
     fn send_next(&mut self, now: MonoMicros, entries: Vec<Entry>, to: usize, effects: &mut Vec<Effect>) {
         let Some(stray) = &mut self.stray else { return };
         stray.until = now + STRAY_TIME_MAX;
@@ -206,7 +209,7 @@ impl Repair {
         self.ask_stray(Some(replica), Work::Merge(entries), effects);
     }
 
-    /// Has the replica at `to` mark the slots; when there is none, this node's marks go.
+    /// Has the replica at index `to` mark the slots. After the last replica, clears the local marks.
     fn mark_next(&mut self, now: MonoMicros, to: usize, effects: &mut Vec<Effect>) {
         let Some(stray) = &mut self.stray else { return };
         stray.until = now + STRAY_TIME_MAX;
@@ -221,7 +224,7 @@ impl Repair {
         self.ask_stray(Some(replica), Work::Mark(slots), effects);
     }
 
-    /// It did not work out: later once more, from the beginning.
+    /// Aborts the handoff. It restarts from the beginning after a pause.
     pub(super) fn end_stray(&mut self, now: MonoMicros) {
         self.stray = None;
         self.stray_paused_until = now + PAUSE;

@@ -1,4 +1,4 @@
-//! Keys that are to be sent one way, in steps of bounded size.
+//! The queue of keys to transfer in one direction, in steps of bounded size.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,8 +7,8 @@ use gyre_storage::tree::PrefixRange;
 use super::compare::cut;
 use super::work::{Entry, PageEnd, RECORDS_MAX, Want};
 
-/// Keys to send one way. Those of the second round go because the receiver of their newer rows had others; nobody asks
-/// for a third.
+/// Keys to transfer in one direction. A key enters the second round if the receiver of its newer rows
+/// reported additional rows. There is no third round.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     wants: VecDeque<(Want, bool)>,
@@ -25,12 +25,13 @@ impl Transfers {
         self.wants.extend(wants.into_iter().map(|want| (want, true)));
     }
 
-    /// Puts keys back that a step had no room for.
+    /// Requeues keys that did not fit in a step.
     pub(super) fn put_back(&mut self, wants: Vec<Want>, is_last: bool) {
         wants.into_iter().rev().for_each(|want| self.wants.push_front((want, is_last)));
     }
 
-    /// The keys of the next step, all of one round; and whether that is the second.
+    /// Takes the keys for the next step, all from the same round, and returns whether that is the second
+    /// round.
     pub(super) fn take(&mut self) -> Option<(Vec<Want>, bool)> {
         let &(_, is_last) = self.wants.front()?;
         let (mut taken, mut room) = (Vec::new(), RECORDS_MAX);
@@ -46,14 +47,14 @@ impl Transfers {
     }
 }
 
-/// What is left of `wants` after a page that ends at `next` has brought `entries`.
+/// The part of `wants` that remains after a page that returned `entries` and ended at `next`.
 pub(super) fn rest_of(wants: &[Want], next: Option<PageEnd>, entries: &[Entry]) -> Vec<Want> {
     if next.is_none() {
         return Vec::new();
     }
     let found: BTreeSet<u64> = entries.iter().map(|entry| entry.key().hash64()).collect();
     let (_, ranges) = cut(&wants.iter().map(|want| want.range).collect::<Vec<PrefixRange>>(), next);
-    // Ranges may not overlap, but several keys of one range may be wanted one after the other.
+    // Ranges do not overlap, except that consecutive wants may name different keys of the same range.
     let rest = wants.iter().flat_map(|want| {
         let left: Vec<u64> = want.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
         let is_within = |range: &&PrefixRange| want.range.from <= range.from && range.end == want.range.end;

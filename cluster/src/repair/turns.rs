@@ -1,10 +1,11 @@
-//! In which order two nodes compare the slots that they share: another one than the pairs which have a node in common.
+//! The order in which a pair of nodes compares its shared slots. Pairs with a node in common use different
+//! orders.
 //!
-//! A node that has missed much misses it at every other replica, and compares with all of them at the same time. If they all
-//! went through the ring alike, each would send it the same rows. So the ring is cut into blocks, and the members meet each
-//! other in them as in a round-robin tournament: in each turn a node shares the slots of a block with one other node. By the
-//! time it comes to that block with the next one, it has the rows. Pairs that begin later or go slower do meet in a block;
-//! within one [each goes its own way](super::exchange).
+//! A node that is far behind runs sessions with all other replicas at once. If they all walked the ring in
+//! the same order, each would send it the same rows. The ring is therefore divided into blocks, and pairs are
+//! scheduled as in a round-robin tournament: in each round, a node compares a block with only one peer. By
+//! the time it reaches that block with the next peer, it has the rows. Pairs that start late or run slowly
+//! can still collide in a block; there [each uses its own random order](super::exchange).
 
 use gyre_storage::{SLOTS, Slot, SlotSet};
 
@@ -13,23 +14,23 @@ use crate::node::NodeId;
 const BLOCK: Slot = 2_048;
 pub(super) const BLOCK_SLOTS: usize = BLOCK as usize;
 
-/// The order of a pair of nodes.
+/// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Turns {
-    /// Which turn of block 0 is theirs.
+    /// The round in which this pair compares block 0.
     first: usize,
-    /// How many turns there are.
+    /// Number of rounds.
     count: usize,
 }
 
 impl Turns {
-    /// The turns of `node` and `peer` among `members`, whose order is the same everywhere.
+    /// The order for `node` and `peer`. `members` must be in the same order on all nodes.
     pub(super) fn new(node: NodeId, peer: NodeId, members: &[NodeId]) -> Turns {
         let place = |id| members.iter().position(|&member| member == id).unwrap_or_default();
         Turns { first: place(node) + place(peer), count: members.len().max(1) }
     }
 
-    /// Takes the next slots out of `left`: at most `slots_max`, of one block.
+    /// Removes and returns the next slots of `left`: at most `slots_max`, all from one block.
     pub(super) fn take(self, left: &mut SlotSet, slots_max: usize) -> SlotSet {
         let mut taken = SlotSet::default();
         for block in self.blocks() {
@@ -43,13 +44,13 @@ impl Turns {
         taken
     }
 
-    /// All blocks in the order of this pair.
+    /// All blocks, in this pair's order.
     fn blocks(self) -> impl Iterator<Item = Slot> {
         let of_turn = move |turn| (0..SLOTS / BLOCK).filter(move |&block| self.turn(block) == turn);
         (0..self.count).flat_map(of_turn)
     }
 
-    /// The turn in which this pair compares a block.
+    /// The round in which this pair compares `block`.
     fn turn(self, block: Slot) -> usize {
         (usize::from(block) + self.first) % self.count
     }
@@ -94,7 +95,7 @@ mod tests {
         let (turns, mut left) = (turns(3, 0, 1), SlotSet::all());
         left.remove(2 * BLOCK);
         let first = turns.take(&mut left, 3);
-        // Blocks 2, 5, 8 come first: (2 + 0 + 1) mod 3 is 0.
+        // Blocks 2 and 5 come first: (2 + 0 + 1) mod 3 is 0.
         assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * BLOCK + slot));
         assert_eq!(left.len(), usize::from(SLOTS) - 4);
         let block = turns.take(&mut left, usize::MAX);

@@ -1,13 +1,13 @@
-//! How far replicas are known to agree: per slot and other replica, a time before which everything that either of the
-//! two held is held by both.
+//! *Verified times*: for each slot and peer, a time such that both replicas now hold everything that either
+//! held before it.
 //!
 //! ```text
-//! document   version u8 = 1 | count u32 × { node u64 | first slot u16 | last slot u16 | clock u64 }
+//! record   version u8 = 1 | count u32 × { node u64 | first slot u16 | last slot u16 | clock u64 }
 //! ```
 //!
-//! A time is a hybrid clock; it is the lesser of what the clocks of both showed when the exchange over the slot began,
-//! before either looked at its rows. It says nothing of rows that had not arrived at either by then, old as their
-//! versions may be: hints and writes under way.
+//! A verified time is the lower of the two nodes' hybrid logical clocks when the comparison of the slot
+//! started, before either read its rows. It does not cover rows that had reached neither node by then,
+//! however old their versions: hints and in-flight writes.
 
 use std::collections::BTreeMap;
 
@@ -18,30 +18,31 @@ use crate::ring::Ring;
 use crate::wire::{Malformed, Reader};
 
 const VERSION: u8 = 1;
-/// Bytes of one entry of the document.
+/// Size of one entry of the persisted record, in bytes.
 const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedSlot {
-    /// The other replicas of the slot, each with the time before which all that this node or the other held is held by
-    /// both; [`Hlc::ZERO`] if they never compared it.
+    /// The other replicas of the slot, each with its verified time; [`Hlc::ZERO`] if the pair has never
+    /// compared the slot.
     pub with: Vec<(NodeId, Hlc)>,
 }
 
 impl VerifiedSlot {
-    /// The time up to which this node has compared the slot with every other replica. [`Hlc::ZERO`] if one is missing;
-    /// the greatest clock if there is no other replica.
+    /// The time up to which the slot is verified against every other replica. [`Hlc::ZERO`] if any has never
+    /// been compared; the maximum timestamp if there is no other replica.
     pub fn before(&self) -> Hlc {
         self.with.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
     }
 }
 
-/// The verified times of one node: by peer, in the longest runs of neighbouring slots of one time, ascending.
+/// The verified times of one node. For each peer, a sorted list of maximal runs of adjacent slots with the
+/// same time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
 impl Verified {
-    /// Notes that `peer` and this node agree on `runs` as of `clock`.
+    /// Records that `runs` are in sync with `peer` as of `clock`.
     pub fn note(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
         let known = self.0.entry(peer).or_default();
         for &run in runs {
@@ -49,14 +50,14 @@ impl Verified {
         }
     }
 
-    /// As of when this node and `peer` agree on `slot`; [`Hlc::ZERO`] if never.
+    /// The verified time of `slot` with `peer`; [`Hlc::ZERO`] if never verified.
     pub fn with(&self, slot: Slot, peer: NodeId) -> Hlc {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let at = runs.partition_point(|(run, _)| run.last < slot);
         runs.get(at).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
     }
 
-    /// What `node` knows of `slot`; `None` if it is no replica of it.
+    /// The verified times of `slot` with its other replicas; `None` if `node` is not a replica of it.
     pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<VerifiedSlot> {
         let others = ring.replicas(slot).iter().copied().filter(|&other| other != node);
         let with = others.map(|other| (other, self.with(slot, other))).collect();
@@ -70,7 +71,7 @@ impl Verified {
         SlotSet::of(&late.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
     }
 
-    /// The longest ago that one of `slots` was verified with `peer`, and which.
+    /// The oldest verified time with `peer` among `slots`, and its slot.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
         let mut never = slots.clone();
         never.subtract(&self.since(peer, Hlc::ZERO));
@@ -82,7 +83,8 @@ impl Verified {
         runs.iter().filter_map(|&(run, clock)| Some((clock, first(run)?))).min()
     }
 
-    /// Forgets nodes that `node` shares no slot with any more: what they hold once they are back, they have to show.
+    /// Drops the times of slots that `node` no longer shares with a peer. A peer that becomes a replica again
+    /// must be verified again.
     pub fn keep_replicas(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {
             let mut kept = Vec::new();
@@ -98,7 +100,7 @@ impl Verified {
         self.0.retain(|_, runs| !runs.is_empty());
     }
 
-    /// The document's bytes.
+    /// Encodes the metadata record.
     pub fn encode(&self) -> Vec<u8> {
         let count: usize = self.0.values().map(Vec::len).sum();
         let mut out = Vec::with_capacity(5 + count * ENTRY_BYTES);
@@ -115,7 +117,7 @@ impl Verified {
         out
     }
 
-    /// Reads a document, all of `bytes`.
+    /// Decodes a metadata record that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<Verified, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != VERSION {
@@ -136,7 +138,7 @@ impl Verified {
     }
 }
 
-/// Raises the time of `run` to `clock` where it is less.
+/// Raises the times of the slots in `run` to at least `clock`.
 fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     let (first, last) = (u32::from(run.first), u32::from(run.last));
     // The first slot of the run that is not in `raised` yet.
@@ -161,7 +163,7 @@ fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     *runs = raised;
 }
 
-/// Adds `first..=last`, if that is not empty, behind all others.
+/// Appends the run `first..=last`, unless it is empty.
 fn push(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {

@@ -1,5 +1,5 @@
-//! What one side of an exchange does with its store: each step by itself, without memory of the one before. The driver
-//! does it for itself and asks the same of its peer.
+//! The storage operations of an anti-entropy session. Each step is stateless; the initiator runs it locally
+//! or requests it from the peer.
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeSum};
 use gyre_storage::{
@@ -9,48 +9,48 @@ use gyre_storage::{
 
 use super::replica::ReplicaStore;
 
-/// Ranges that are compared in one step, before they are cut into parts.
+/// Maximum number of ranges compared in one step, counted before splitting.
 pub(super) const SPLITS_MAX: usize = 128;
-/// Parts that a range is cut into at most.
+/// Maximum number of subranges per split.
 pub(super) const PARTS_MAX: u8 = 16;
-/// Ranges whose keys are listed in one step.
+/// Maximum number of ranges whose keys are listed in one step.
 pub(super) const LISTS_MAX: usize = 128;
-/// Keys that are listed in one step, about: a list ends with the group of equal prefixes that reaches it.
+/// Soft limit on the keys listed in one step: a list always includes all keys with its last prefix.
 pub(super) const KEYS_MAX: usize = 512;
-/// Keys of one list that a peer is believed: groups of equal prefixes are small unless somebody makes them large.
+/// Hard limit on the keys accepted in a peer's list. Few keys share a prefix unless they were crafted to.
 pub(super) const KEYS_BELIEVED_MAX: usize = 64 * KEYS_MAX;
-/// Records that are sent in one step.
+/// Maximum number of records sent in one step.
 pub(super) const RECORDS_MAX: usize = 256;
-/// Slots that are marked in one step.
+/// Maximum number of slots marked in one step.
 pub(super) const MARKS_MAX: usize = 1_024;
-/// Bytes of records in one step, about: one longer record goes by itself.
+/// Soft limit on the record bytes in one step. A larger record is sent alone.
 pub(super) const BYTES_MAX: usize = 256 << 10;
-/// Bytes that the elements of one step take in memory, about.
+/// Soft limit on the memory used by the elements of one step, in bytes.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
-/// A range, cut into equal parts.
+/// A range divided into equal subranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
     pub range: PrefixRange,
-    /// How many parts, at least 1.
+    /// Number of subranges; at least 1.
     pub parts: u8,
 }
 
 impl Split {
-    /// The parts, ascending: all of `range`.
+    /// The subranges in ascending order. Together they cover `range`.
     pub fn iter(self) -> impl Iterator<Item = PrefixRange> {
         parts_of(self.range, u64::from(self.parts.max(1)))
     }
 }
 
-/// `range`, cut into so many parts, ascending, as long as each other but for rounding.
+/// Divides `range` into `parts` ascending subranges of equal length, up to rounding.
 pub(super) fn parts_of(range: PrefixRange, parts: u64) -> impl Iterator<Item = PrefixRange> {
     let length = range.end - range.from;
     let border = move |part: u64| range.from + length * part / parts;
     (0..parts).map(move |part| PrefixRange { from: border(part), end: border(part + 1) })
 }
 
-/// What a key list says of a key.
+/// An entry of a key list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
     /// The hash of database and key.
@@ -59,7 +59,7 @@ pub struct KeyEntry {
     pub digest: u64,
     /// The newest version of any of its rows.
     pub newest: Version,
-    /// Whether it has a large collection.
+    /// Whether the key holds a large collection.
     pub is_large: bool,
 }
 
@@ -69,25 +69,25 @@ impl KeyEntry {
     }
 }
 
-/// Where in a list of ranges a page ends: everything before `prefix` of range `index` is in it.
+/// The end of a page within a list of ranges. The page covers everything before `prefix` in range `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageEnd {
-    /// The range's place in the list.
+    /// Index of the range in the list.
     pub index: u16,
     /// The first prefix that is not in the page.
     pub prefix: u64,
 }
 
-/// Keys wanted of a range: their hashes, ascending.
+/// A request for keys of one range, identified by their hashes in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
-    /// Where they are.
+    /// The range that contains the keys.
     pub range: PrefixRange,
     pub hashes: Vec<u64>,
 }
 
 impl Want {
-    /// Wants all of these.
+    /// Requests the keys with these `hashes` in `range`.
     pub(super) fn whole(range: PrefixRange, hashes: Vec<u64>) -> Want {
         Want { range, hashes }
     }
@@ -96,17 +96,17 @@ impl Want {
 /// A key with a large collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LargeKey {
-    /// Where it is.
+    /// The range that contains the key.
     pub range: PrefixRange,
     pub hash: u64,
 }
 
-/// Elements wanted of a large collection.
+/// A request for elements of a large collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantElements {
     pub key: LargeKey,
     pub unlike: Unlike,
-    /// Those before have been sent.
+    /// The element ID at which to resume; earlier elements have been sent.
     pub from: Place,
 }
 
@@ -120,77 +120,78 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The key with its place on the ring.
+    /// The key, with its ring position.
     pub fn key(&self) -> KeyRef<'_> {
         KeyRef::new(self.db, &self.key)
     }
 
-    /// Wants this very key.
+    /// A request for exactly this key.
     pub(super) fn want(&self) -> Want {
         let (key, prefix) = (self.key(), u64::from(self.key().prefix()));
         Want::whole(PrefixRange { from: prefix, end: prefix + 1 }, vec![key.hash64()])
     }
 
-    /// Bytes of key and record.
+    /// Size of the key and the record, in bytes.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.record.bytes()
     }
 }
 
-/// One step of an exchange, on one side.
+/// One step of an anti-entropy session, on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// The sums of the parts of these ranges.
+    /// Compute the Merkle digests of the subranges of these ranges.
     Sums(Vec<Split>),
-    /// The keys of these ranges, up to a bounded number.
+    /// List the keys of these ranges, up to a limit.
     Keys(Vec<PrefixRange>),
-    /// The outline of a large collection.
+    /// Compute the bucket digests of a large collection.
     Outline(LargeKey),
-    /// Elements of one, up to a bounded number of bytes.
+    /// Read elements of a large collection, up to a byte limit.
     Elements(WantElements),
-    /// The records of these keys, up to a bounded number of bytes.
+    /// Read the records of these keys, up to a byte limit.
     Fetch(Vec<Want>),
-    /// Take these records in, and say of which keys this side has more.
+    /// Merge these records, and report the keys for which this node has additional rows.
     Merge(Vec<Entry>),
-    /// Some node misses rows of these slots, up to these clocks: mark them.
+    /// Mark these slots for repair: some node has missed rows in them, up to these timestamps.
     Mark(Vec<(Slot, Hlc)>),
 }
 
-/// What came of it.
+/// The result of a [`Work`] step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// A sum for each part, in order.
+    /// The digest of each subrange, in order.
     Sums(Vec<RangeSum>),
-    /// The keys of each range, and how far the lists go if not to the end.
+    /// A page of key lists.
     Keys {
-        /// By range, ascending by hash.
+        /// One list per range, each sorted by hash.
         lists: Vec<Vec<KeyEntry>>,
-        /// Where they end.
+        /// The end of the page; `None` if it covers all ranges.
         next: Option<PageEnd>,
     },
     Outline(Outline),
     /// A page of elements.
     Elements {
-        /// `None`: there is no such key.
+        /// `None` if the key does not exist.
         entry: Option<Entry>,
-        /// Where the next one begins.
+        /// The start of the next page, if any.
         next: Option<Place>,
     },
-    /// Records, and how far they go if not to the end.
+    /// A page of records.
     Records {
-        /// By range, then by prefix.
+        /// Ordered by range, then by prefix.
         entries: Vec<Entry>,
-        /// Where they end.
+        /// The end of the page; `None` if it covers all requested keys.
         next: Option<PageEnd>,
     },
-    /// The records are stored; of those at these places this side has rows that the sender had not.
+    /// The records are stored. Holds the indexes of those for which this node has rows that the sender
+    /// lacked.
     Merged(Vec<u16>),
     /// The slots are marked.
     Marked,
 }
 
 impl Work {
-    /// Does it. May touch the disk.
+    /// Runs the step. May block on disk I/O.
     pub fn run(&self, store: &impl ReplicaStore) -> Result<Answer, StorageError> {
         match self {
             Work::Sums(splits) => {
@@ -206,7 +207,7 @@ impl Work {
         }
     }
 
-    /// Whether all of it lies in slots for which `may` says so.
+    /// Whether `may` accepts every slot that the step touches.
     pub(super) fn lies_within(&self, may: impl Fn(SlotRun) -> bool) -> bool {
         let is_within = |range: PrefixRange| SlotRun::touching(range).is_some_and(&may);
         match self {
@@ -219,7 +220,7 @@ impl Work {
         }
     }
 
-    /// Records that are sent or stored for it.
+    /// Number of records that the step sends or stores.
     pub(super) fn records(&self) -> usize {
         match self {
             Work::Outline(_) | Work::Elements(_) => 1,
@@ -234,7 +235,7 @@ pub(super) fn keys_of(wants: &[Want]) -> usize {
     wants.iter().map(|want| want.hashes.len()).sum()
 }
 
-/// How many rows these records have.
+/// Total number of rows in these records.
 pub(super) fn rows_of(entries: &[Entry]) -> u64 {
     entries.iter().map(|entry| entry.record.rows(entry.key()).count() as u64).sum()
 }
@@ -253,7 +254,7 @@ fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<Answer, StorageError> {
         left = left.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
-        // A group of so many keys with one prefix is made on purpose; those with the greatest hashes stay uncompared.
+        // Only crafted keys share a prefix in such numbers. Those with the highest hashes are not compared.
         list.truncate(KEYS_BELIEVED_MAX - KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {
@@ -285,7 +286,7 @@ fn fetch(store: &Store, wants: &[Want]) -> Result<Answer, StorageError> {
         }
         let page = store.records_of(want.range, &want.hashes, left)?;
         let found = page.entries.into_iter().map(|(db, key, record)| Entry { db, key, record });
-        // Two keys of one hash are both found.
+        // If two keys have the same hash, both are returned.
         for entry in found.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
             left = left.saturating_sub(entry.bytes());
             entries.push(entry);
@@ -297,9 +298,9 @@ fn fetch(store: &Store, wants: &[Want]) -> Result<Answer, StorageError> {
     Ok(Answer::Records { entries, next: None })
 }
 
-/// Stores what is missing here, blindly of what is written at the same time: rows commute.
+/// Stores the rows that are missing locally. Concurrent writes need no coordination, because rows commute.
 fn merge(store: &impl ReplicaStore, entries: &[Entry]) -> Result<Vec<u16>, StorageError> {
-    // Of a large collection that is not at hand all elements are taken to be missing, on both sides.
+    // For a large collection that is not in memory, assume that each side lacks all of the other's elements.
     let read = |entry: &Entry| match store.held().read_held(entry.key())? {
         Some(whole) => Ok((whole, false)),
         None => Ok((store.held().read_held(entry.key().to(Extent::HEAD))?.unwrap_or_default(), true)),

@@ -1,19 +1,19 @@
-//! How well slots are served while some nodes are down.
+//! Slot availability while some nodes are down.
 
 use super::{Ring, quorum};
 use crate::node::NodeId;
 use gyre_storage::SLOTS;
 
-/// How many slots are how well served.
+/// Slot counts by level of availability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// Slots that have a preference list.
     pub assigned: u32,
-    /// Slots with a live majority of their list.
+    /// Slots with a live majority of replicas.
     pub ok: u32,
-    /// Of these, slots that keep one whichever of their live replicas stops.
+    /// Slots that keep their majority if any one more replica fails.
     pub spare: u32,
-    /// Slots with some live replica, but no majority: served at ONE only.
+    /// Slots with a live replica but no majority, which are available at ONE only.
     pub minority: u32,
     /// Slots without any live replica.
     pub lost: u32,
@@ -26,7 +26,7 @@ impl Coverage {
         self.ok == u32::from(SLOTS)
     }
 
-    /// Whether that stays so whichever node stops.
+    /// Whether every slot keeps its majority if any one more node fails.
     #[must_use]
     pub fn has_spare(&self) -> bool {
         self.spare == u32::from(SLOTS)
@@ -34,7 +34,7 @@ impl Coverage {
 }
 
 impl Ring {
-    /// How well the slots are served by those nodes that are live.
+    /// Computes slot availability for the nodes that satisfy `is_live`.
     #[must_use]
     pub fn coverage(&self, is_live: impl Fn(NodeId) -> bool) -> Coverage {
         let mut coverage = Coverage::default();

@@ -1,4 +1,4 @@
-//! A ring while it turns into another: the owners by both.
+//! The joint ring used during a ring transition, which contains both the old and the new owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,10 @@ use super::{PLACES_MAX, Places, Ring, Vnode, bit, first_places, starts};
 use crate::node::NodeId;
 
 impl Ring {
-    /// This ring while it turns into `next`. Each preference list has this ring's replicas in their order, then those that only
-    /// `next` has; [`Ring::places`] tells them apart.
+    /// The joint ring of this ring and `next`.
+    ///
+    /// Each preference list has this ring's replicas in order, followed by those that only `next` has.
+    /// [`Ring::places`] distinguishes them.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
@@ -38,7 +40,7 @@ impl Ring {
         joint
     }
 
-    /// Whether no slot has more owners by both rings together than a request can ask.
+    /// Whether every slot's old and new owners together fit within [`PLACES_MAX`].
     #[must_use]
     pub fn can_turn_into(&self, next: &Ring) -> bool {
         (0..SLOTS).all(|slot| {

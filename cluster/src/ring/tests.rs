@@ -1,4 +1,4 @@
-//! Claims about the ring: same on every node, evenly spread, moved only where it must.
+//! Ring tests: placement is deterministic and balanced, and membership changes move as little as possible.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Node ids as random as real ones, but fixed.
+/// A deterministic node ID, distributed like a real random one.
 fn id(seed: u64, index: u64) -> NodeId {
     let mut bytes = [0u8; 16];
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
@@ -26,7 +26,7 @@ fn racked(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
     members
 }
 
-/// Max over mean of the primary slots of a ring's members.
+/// The ratio of the maximum to the mean number of primary slots per member.
 fn imbalance(ring: &Ring) -> f64 {
     let most = ring.members().iter().map(|&node| ring.ownership(node).primary_slots).max().unwrap();
     f64::from(most) * ring.members().len() as f64 / f64::from(SLOTS)
@@ -39,8 +39,8 @@ fn mean_imbalance(nodes: u64) -> f64 {
 
 #[test]
 fn primary_load_is_spread_as_the_design_says() {
-    // Design section 2 measured 1.09, 1.16, 1.25 at 6, 12, 30 nodes in a model of 8 seeds. With 64 seeds this ring has
-    // 1.077, 1.109, 1.135, 1.170, 1.194 at 3, 6, 12, 30, 50.
+    // The design model (section 2, 8 seeds) measured 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes. With 64
+    // seeds, this ring has 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
         let mean = mean_imbalance(nodes);
         println!("{nodes} nodes: max/mean primary load {mean:.3}");
@@ -103,14 +103,15 @@ fn ranges_cover_every_slot_once_and_are_as_long_as_can_be() {
     for pair in ring.primary_ranges().windows(2) {
         assert_ne!(pair[0].primary(), pair[1].primary());
     }
-    // Design section 2: 731 at 6 nodes.
+    // The design model (section 2) has 731 ranges at 6 nodes.
     assert!((600..900).contains(&ring.primary_ranges().len()));
     assert_eq!(Ring::build(&members(4, 3), 3).replica_set_ranges().len(), 1);
 }
 
 #[test]
 fn the_ring_is_pinned() {
-    // Two builds of Gyre in one cluster must agree on every slot: changing this test's numbers is a new ring version.
+    // Different builds of Gyre in one cluster must agree on every slot. Changing this test's numbers means a
+    // new ring version.
     let fixed: Vec<RingMember> = (1..=5).map(|i| RingMember::new(NodeId(i), VNODES_DEFAULT)).collect();
     let ring = Ring::build(&fixed, 3);
     let bytes: Vec<u8> =

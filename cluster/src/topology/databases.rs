@@ -1,11 +1,11 @@
-//! Which databases a flush is of.
+//! The range of databases that a flush applies to.
 
-/// A run of databases: `first` to `last`, both included.
+/// The databases `first..=last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Databases {
-    /// The lowest.
+    /// The lowest database number.
     pub first: u8,
-    /// The highest; not below `first`.
+    /// The highest database number, at least `first`.
     pub last: u8,
 }
 
@@ -16,13 +16,13 @@ impl Databases {
         Databases { first: db, last: db }
     }
 
-    /// All of a server that has `count` of them, 1 to 256.
+    /// All databases of a server that has `count` of them, from 1 to 256.
     #[must_use]
     pub fn all(count: usize) -> Databases {
         Databases { first: 0, last: u8::try_from(count.saturating_sub(1)).unwrap_or(u8::MAX) }
     }
 
-    /// Each of them, ascending.
+    /// The database numbers, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
         self.first..=self.last
     }

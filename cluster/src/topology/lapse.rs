@@ -1,9 +1,10 @@
-//! Lapses: whose data the others count on no more, because it was away for longer than deletions are remembered.
+//! Member expiry: invalidates the data of a member that was down for longer than tombstones are kept.
 //!
-//! Replicas forget a deletion once all of them have it and it is older than the grace period. A member that is away for
-//! longer would hold that up for ever; so the others go on without it, and what it holds has *lapsed*: a deletion it has
-//! missed may be forgotten, and then what was deleted would come back from it. The document says so, since whoever purges
-//! without a member must be sure that everybody else refuses what it holds.
+//! Tombstone GC removes a tombstone once all replicas have it and it is older than the grace period. A member
+//! that stays down longer would block GC indefinitely, so the others continue without it, and the member
+//! *expires*. It may have missed a tombstone that is now gone, in which case its data would resurrect the
+//! deleted key. Expiry is recorded in the topology, because a node that runs GC without a member must be sure
+//! that all other nodes reject that member's data.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +12,20 @@ use super::Topology;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader};
 
-/// A member whose data has lapsed. Of two lapses of one member the later incarnation counts, then the later return.
+/// The expiry of a member. Expiries of one member are ordered by `incarnation`, then by `returned`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lapse {
-    /// The member's incarnation when the others gave it up; never zero.
+    /// The member's incarnation when it expired. Never zero.
     pub incarnation: u64,
-    /// The incarnation as which it has come back with nothing, greater than `incarnation`; zero while it has not.
+    /// The incarnation with which it returned empty, greater than `incarnation`. Zero until it returns.
     pub returned: u64,
 }
 
 impl Lapse {
-    /// Whether what the member holds as `incarnation` has lapsed.
+    /// Whether the data that the member holds under `incarnation` is expired.
     ///
-    /// While it has not come back that is whatever process shows itself, since a start counts the incarnation up without
-    /// emptying the disk.
+    /// Until the member returns empty this holds for every incarnation, because a restart raises the
+    /// incarnation without wiping the disk.
     #[must_use]
     pub const fn covers(self, incarnation: u64) -> bool {
         self.returned == 0 || incarnation < self.returned
@@ -47,8 +48,9 @@ impl Lapse {
 }
 
 impl Topology {
-    /// The others go on without what `member` holds, of which `incarnation` is the latest that they know. Answers whether
-    /// that is new; nothing is changed for a member that owns nothing, or has come back as a later incarnation.
+    /// Expires `member`, whose latest known incarnation is `incarnation`. Returns whether anything changed.
+    ///
+    /// Does nothing if the member is not an owner, or has returned with a higher incarnation.
     pub fn lapse(&mut self, member: NodeId, incarnation: u64) -> bool {
         let is_known = self.members.get(&member).is_some_and(|known| known.incarnation == incarnation);
         let is_owner = is_known && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
@@ -57,7 +59,8 @@ impl Topology {
             && self.put_lapse(member, Lapse { incarnation, returned: 0 })
     }
 
-    /// `member`, whose data has lapsed, comes back with nothing as `incarnation`. Answers whether that is new.
+    /// Records that the expired `member` has returned with an empty store as `incarnation`. Returns whether
+    /// anything changed.
     pub fn return_empty(&mut self, member: NodeId, incarnation: u64) -> bool {
         let Some(lapse) = self.lapses.get(&member).filter(|lapse| lapse.covers(incarnation)) else {
             return false;
@@ -69,19 +72,19 @@ impl Topology {
         returned.is_sound() && self.put_lapse(member, returned)
     }
 
-    /// Whether what `member` holds as `incarnation` has lapsed: nobody may take it.
+    /// Whether the data that `member` holds under `incarnation` is expired, so that all nodes must reject it.
     #[must_use]
     pub fn has_lapsed(&self, member: NodeId, incarnation: u64) -> bool {
         self.lapses.get(&member).is_some_and(|lapse| lapse.covers(incarnation))
     }
 
-    /// The members whose data has lapsed and that have not come back.
+    /// The expired members that have not returned.
     #[must_use]
     pub fn lapsed(&self) -> BTreeSet<NodeId> {
         self.lapses.iter().filter(|(_, lapse)| lapse.returned == 0).map(|(&id, _)| id).collect()
     }
 
-    /// Keeps the greater of `lapse` and what is known. Answers whether that is `lapse`, and new.
+    /// Keeps the greater of `lapse` and the member's recorded expiry. Returns whether the record changed.
     pub(super) fn put_lapse(&mut self, member: NodeId, lapse: Lapse) -> bool {
         let known = self.lapses.entry(member).or_default();
         let is_later = lapse > *known;

@@ -1,4 +1,4 @@
-//! A member: what the topology says of one node.
+//! The topology's entry for one node.
 
 use std::fmt;
 
@@ -6,12 +6,12 @@ use crate::node::NodeId;
 use crate::ring::VNODES_MAX;
 use crate::wire::{Malformed, Reader, put_option, put_text};
 
-/// The most bytes of a host name or address.
+/// Maximum length of a host name or address, in bytes.
 pub const HOST_BYTES_MAX: usize = 255;
-/// The most bytes of a rack's name and of a build version.
+/// Maximum length of a rack name or build version, in bytes.
 pub const LABEL_BYTES_MAX: usize = 64;
 
-/// Where to dial: a host name or address, and a port.
+/// A network address: a host name or IP address, and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
     /// A host name, or an IPv4 or IPv6 address without brackets. 1 to [`HOST_BYTES_MAX`] bytes.
@@ -52,21 +52,22 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// What a member does in the cluster ([`Topology::state`](super::Topology::state)).
+/// A member's lifecycle state ([`Topology::state`](super::Topology::state)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// Coordinates requests and owns nothing yet: admitted after the cluster had formed.
+    /// Admitted after bootstrap. Coordinates requests, but owns no slots yet.
     Joining,
     /// Owns its share of the ring.
     Active,
-    /// Owns its share until others have it, or is about to, until that is taken back.
+    /// Has been told to leave, but still owns a share until others have its data, or is about to own one
+    /// until that transition is rolled back.
     Leaving,
-    /// Has left for good. Kept so that an older document does not bring it back.
+    /// Has left permanently. The entry is kept so that merging an older topology cannot resurrect the member.
     Left,
 }
 
 impl MemberState {
-    /// Its name in commands and documents.
+    /// The name used in commands and documentation.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -78,36 +79,38 @@ impl MemberState {
     }
 }
 
-/// One node as the topology knows it.
+/// The topology's entry for one node.
 ///
-/// Members of equal id are ordered by (incarnation, revision), then by everything else, so that the greatest of any
-/// two is the same whichever comes first: that is how documents merge.
+/// Entries with the same ID are totally ordered: by (incarnation, revision), then by the remaining fields.
+/// Merging keeps the greatest, so the result does not depend on arrival order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     /// The node.
     pub id: NodeId,
-    /// The node's incarnation: greater with each start of its process.
+    /// The node's incarnation, which increases with each process start.
     pub incarnation: u64,
-    /// Counts the changes of this entry within an incarnation.
+    /// The number of changes to this entry within the incarnation.
     pub revision: u64,
-    /// The incarnation as which it began with an empty disk. Owners are known by it when they vote.
+    /// The disk ID: the incarnation at which the node started with an empty disk. It identifies an owner as a
+    /// Paxos acceptor.
     pub disk: u64,
-    /// Where Redis clients dial it.
+    /// The address for Redis clients.
     pub client_addr: Endpoint,
-    /// The port where Redis clients dial it that speak TLS, at the same host; 0 = none.
+    /// The TLS port for Redis clients on the same host, or 0 if there is none.
     pub tls_port: u16,
-    /// Where peers dial it.
+    /// The address for peers.
     pub peer_addr: Endpoint,
-    /// The rack that it names: what fails together with it. `None` stands for a rack of its own.
+    /// The configured rack, or failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
-    /// The weight that it names, in vnodes, at most [`VNODES_MAX`]. For both: what is in force is its [`Share`](super::Share).
+    /// The configured weight in vnodes, at most [`VNODES_MAX`]. The effective rack and weight are those of
+    /// its [`Share`](super::Share).
     pub vnodes: u32,
     /// The version of Gyre it runs.
     pub build: String,
 }
 
 impl Member {
-    /// Whether all parts are within their bounds.
+    /// Whether all fields are within their bounds.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_label = |text: &str| text.len() <= LABEL_BYTES_MAX;

@@ -1,5 +1,7 @@
-//! Orders: what operators want of the ring. Of each member, and of the replication factor, the latest one counts. What has no
-//! order stays as it is; a node without one that owns nothing wants its part.
+//! Operator directives: the desired state of the ring.
+//!
+//! The directives for each member and for the replication factor are last-write-wins registers. Without a
+//! directive, an owner keeps its share, and a member that owns nothing is to receive its configured share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,39 +14,39 @@ use crate::node::NodeId;
 use crate::ring::VNODES_MAX;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// What is to become of a member.
+/// The desired state of a member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Order {
-    /// It owns its part of the ring.
+    /// The member should own a share of the ring.
     Own {
-        /// What fails together with it. `None` stands for a rack of its own.
+        /// Its failure domain. `None` counts as its own rack.
         rack: Option<String>,
         /// Its weight, 1 to [`VNODES_MAX`].
         vnodes: u32,
     },
-    /// It hands on what it owns, and leaves for good.
+    /// The member should hand off its data and leave permanently.
     Leave {
-        /// It is dead: others copy what it owned from each other.
+        /// Whether the member is dead, so that its data must be streamed from the other replicas.
         is_dead: bool,
     },
 }
 
-/// All orders, each with when it was given.
+/// All operator directives, each with the version at which it was issued.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Orders {
     members: BTreeMap<NodeId, (Version, Order)>,
-    /// On how many nodes each key is to be kept.
+    /// The desired replication factor.
     replication_factor: Option<(Version, u8)>,
 }
 
 impl Orders {
-    /// What was ordered of `member`.
+    /// The directive for `member`, if any.
     #[must_use]
     pub fn of(&self, member: NodeId) -> Option<&Order> {
         self.members.get(&member).map(|(_, order)| order)
     }
 
-    /// Takes over what `other` knows better. Answers whether that is anything.
+    /// Merges in the newer directives of `other`. Returns whether anything changed.
     pub(super) fn merge(&mut self, other: &Orders) -> bool {
         let mut is_changed = other.replication_factor > self.replication_factor;
         self.replication_factor = self.replication_factor.max(other.replication_factor);
@@ -116,8 +118,8 @@ impl Order {
 }
 
 impl Topology {
-    /// Gives an order as of `at`, which is later than all that this node knows. `false`: there is no such member, or the order
-    /// is out of bounds.
+    /// Issues a directive at version `at`, which must be newer than every version that this node knows.
+    /// Returns `false` if there is no such member or the directive is out of bounds.
     pub fn order(&mut self, member: NodeId, at: Version, order: Order) -> bool {
         let is_possible = self.members.contains_key(&member) && order.is_sound();
         if is_possible {
@@ -126,7 +128,7 @@ impl Topology {
         is_possible
     }
 
-    /// Orders another replication factor as of `at`. `false`: it is out of bounds.
+    /// Sets the desired replication factor at version `at`. Returns `false` if it is out of bounds.
     pub fn order_replication_factor(&mut self, at: Version, factor: u8) -> bool {
         let is_possible = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
         if is_possible {
@@ -135,7 +137,8 @@ impl Topology {
         is_possible
     }
 
-    /// Orders as of `at` that the ring stays as it is: whoever was to join or to leave is not any more.
+    /// Issues directives at version `at` that keep the ring as it is, canceling all pending joins and
+    /// departures.
     pub fn order_no_change(&mut self, at: Version) {
         let wanted = self.wanted();
         let layout = self.plan.layout.clone();
@@ -150,10 +153,14 @@ impl Topology {
         }
     }
 
-    /// Goes on without the owners `lost` as of `at`, though no majority is left to decide that: a person has called them gone for
-    /// good, or their disks. What only they had is lost. Who is back with an empty disk joins anew. `false`: nobody would be left.
+    /// Forced recovery: removes the owners `lost` at version `at`, although no majority remains to decide
+    /// that. Returns `false` if no owner would remain.
     ///
-    /// This begins an *era*: its epochs are above all before. If it is done at two nodes at once all go on by the later one.
+    /// An operator must have declared these nodes, or their disks, permanently lost. Data that only they held
+    /// is lost. An owner that has returned with an empty disk rejoins as a new one.
+    ///
+    /// Recovery starts a new *era*, whose epochs exceed all earlier ones. If it runs on two nodes
+    /// concurrently, the later one wins everywhere.
     pub fn recover(&mut self, lost: &BTreeSet<NodeId>, at: Version) -> bool {
         let mut owners = self.plan.layout.owners.clone();
         owners.retain(|id, _| !lost.contains(id));
@@ -171,14 +178,15 @@ impl Topology {
         true
     }
 
-    /// Whether the owner `id` came back with an empty disk, and the others have not decided on it since.
+    /// Whether the owner `id` has returned with an empty disk that the plan does not record yet.
     #[must_use]
     pub fn has_lost_disk(&self, id: NodeId) -> bool {
         let (share, member) = (self.plan.layout.owners.get(&id), self.members.get(&id));
         share.zip(member).is_some_and(|(share, member)| share.disk != member.disk)
     }
 
-    /// The ring that is to be, by the members there are and what was ordered. Who joins has places of its own here.
+    /// The desired layout, derived from the members and the directives. In it, joining nodes have their own
+    /// tokens.
     #[must_use]
     pub fn wanted(&self) -> Layout {
         let layout = &self.plan.layout;
@@ -198,12 +206,12 @@ impl Topology {
         Layout { replication_factor: ordered.unwrap_or(layout.replication_factor), owners }
     }
 
-    /// What `member` is doing in the cluster; `None` if it is no member.
+    /// The lifecycle state of `member`, or `None` if it is not a member.
     #[must_use]
     pub fn state(&self, member: NodeId) -> Option<MemberState> {
         self.members.get(&member)?;
         let is_owner = self.plan.layout.owners.contains_key(&member);
-        // It may be one already, by a decision that has not come here yet.
+        // A future owner may already be an owner, through a decision that this node has not received yet.
         let is_soon =
             self.plan.change.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
         Some(match self.orders.of(member) {

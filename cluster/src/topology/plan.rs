@@ -1,5 +1,7 @@
-//! The plan: who owns the ring, and what it is turning into. The owners decide each of its steps ([`crate::decide`]), and each
-//! step is an epoch. So two sides of a broken network never go by rings that nobody chose.
+//! The plan: the current ring assignment and any ring transition in progress.
+//!
+//! The owners decide each step by Paxos ([`crate::decide`]), and each step is a new epoch. Both sides of a
+//! network partition therefore only ever use rings that a majority chose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,65 +13,67 @@ use crate::node::NodeId;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// The bits of an epoch above these are its era.
+/// The bits of an epoch above this position are its era.
 pub(super) const ERA_SHIFT: u32 = 48;
 
-/// What a node owns of the ring.
+/// One node's share of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Share {
-    /// [`Member::disk`](super::Member::disk) when it became an owner. Whoever has lost its disk since has forgotten what it
-    /// promised, and has no voice.
+    /// The node's [`Member::disk`](super::Member::disk) when it became an owner. If the node has lost its
+    /// disk since, it has lost its Paxos promises and has no vote.
     pub disk: u64,
-    /// What fails together with it. `None` stands for a rack of its own.
+    /// Its failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
     /// Its weight, 1 to [`VNODES_MAX`].
     pub vnodes: u32,
-    /// Whose places on the ring it has: its own, or those of a node that it has replaced, so that nothing else moves.
+    /// The node ID from which its tokens are derived: its own, or that of a node that it replaced, so that no
+    /// other data moves.
     pub tokens: NodeId,
 }
 
-/// What a ring is built from.
+/// The inputs from which a ring is built.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Layout {
-    /// On how many nodes each key is kept, 1 to [`REPLICATION_FACTOR_MAX`].
+    /// Number of replicas of each key, 1 to [`REPLICATION_FACTOR_MAX`].
     pub replication_factor: u8,
-    /// Who owns how much.
+    /// Each owner's share.
     pub owners: BTreeMap<NodeId, Share>,
 }
 
-/// How far a change of the ring has come.
+/// The phase of a ring transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
-    /// New owners copy what they are to own. Requests know nothing of it.
+    /// New owners stream their future data. Requests still go to the old owners only.
     Fill,
-    /// Old and new owners must both agree to each request, while the last differences are copied.
+    /// Each request needs a joint quorum of old and new owners, while the remaining differences are streamed.
     Bridge,
 }
 
-/// A change of the ring that is under way.
+/// A ring transition in progress.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// How far it has come.
+    /// The current phase.
     pub step: Step,
-    /// What the ring will be.
+    /// The target layout.
     pub layout: Layout,
-    /// Owners that leave and are dead: nothing waits for them.
+    /// Departing owners that are dead. The transition does not wait for them.
     pub given_up: BTreeSet<NodeId>,
 }
 
-/// Who owns what, by a [`Plan`].
+/// The rings derived from a [`Plan`].
 #[derive(Clone, Debug)]
 pub struct Rings {
-    /// The ring in force.
+    /// The current ring.
     pub present: Arc<Ring>,
-    /// Whom requests ask: while it is bridged, the owners by the ring to come, too.
+    /// The ring that routes requests. In the bridge phase it includes the new owners.
     pub requests: Arc<Ring>,
-    /// Who keeps what, or is to: old and new owners from the beginning of a change.
+    /// The nodes that store each slot or are about to: both old and new owners, from the start of a
+    /// transition.
     pub keepers: Arc<Ring>,
 }
 
 impl Default for Rings {
-    /// Nobody owns anything.
+    /// Empty rings.
     fn default() -> Rings {
         let present = Arc::new(Ring::empty());
         let [requests, keepers] = [&present, &present].map(Arc::clone);
@@ -77,21 +81,22 @@ impl Default for Rings {
     }
 }
 
-/// See the [module](self). Plans are ordered by epoch; two of one epoch are the same.
+/// The ring assignment of one epoch. See the [module](self). Plans are ordered by epoch, and plans with the
+/// same epoch are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Plan {
-    /// Counts the decisions; 1 when the cluster forms.
+    /// The number of decisions so far, starting with 1 at bootstrap.
     pub epoch: u64,
-    /// Since which epoch requests have asked whom they ask now.
+    /// The epoch at which the current request routing took effect.
     pub routed_since: u64,
-    /// The ring in force.
+    /// The current layout.
     pub layout: Layout,
-    /// What it is turning into.
+    /// The ring transition in progress, if any.
     pub change: Option<Change>,
 }
 
 impl Layout {
-    /// The ring.
+    /// Builds the ring.
     #[must_use]
     pub fn ring(&self) -> Ring {
         let member = |(&id, share): (&NodeId, &Share)| RingMember {
@@ -104,7 +109,7 @@ impl Layout {
         Ring::build(&members, usize::from(self.replication_factor))
     }
 
-    /// Whether both make the same ring, whichever disks the owners have.
+    /// Whether both layouts produce the same ring. Disk IDs are ignored.
     #[must_use]
     pub fn is_same_ring(&self, other: &Layout) -> bool {
         let parts = |layout: &Layout| -> Vec<(NodeId, Option<String>, u32, NodeId)> {
@@ -144,7 +149,7 @@ impl Layout {
 }
 
 impl Step {
-    /// Its name, as operators read it.
+    /// The name shown to operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -155,30 +160,30 @@ impl Step {
 }
 
 impl Plan {
-    /// The step that is under way, if the ring changes.
+    /// The phase of the ring transition, if one is in progress.
     #[must_use]
     pub fn step(&self) -> Option<Step> {
         self.change.as_ref().map(|change| change.step)
     }
 
-    /// The plan of a cluster that forms.
+    /// The initial plan of a new cluster.
     #[must_use]
     pub fn form(layout: Layout) -> Plan {
         Plan { epoch: 1, routed_since: 1, layout, change: None }
     }
 
-    /// How often a person has had the cluster go on without a majority of its owners ([`recover`](super::Topology::recover)).
+    /// The number of forced recoveries without a majority of owners ([`recover`](super::Topology::recover)).
     pub fn era(&self) -> u64 {
         self.epoch >> ERA_SHIFT
     }
 
-    /// Who decides what follows.
+    /// The Paxos acceptors for the next epoch.
     #[must_use]
     pub fn voters(&self) -> Vec<Voter> {
         self.layout.owners.iter().map(|(&node, share)| Voter { node, disk: share.disk }).collect()
     }
 
-    /// The rings that follow from it.
+    /// Builds the rings of this plan.
     #[must_use]
     pub fn rings(&self) -> Rings {
         let present = Arc::new(self.layout.ring());
@@ -191,7 +196,7 @@ impl Plan {
         Rings { present, requests, keepers }
     }
 
-    /// The plan as bytes, for the document and for [`crate::decide`].
+    /// Encodes the plan, for the topology and as a value for [`crate::decide`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -232,7 +237,7 @@ impl Plan {
         Ok(Plan { epoch, routed_since, layout, change })
     }
 
-    /// Reads a plan, all of `bytes`.
+    /// Decodes a plan that occupies all of `bytes`.
     ///
     /// # Errors
     /// [`Malformed`].

@@ -1,4 +1,5 @@
-//! Claims about the topology: merging obeys its three laws, bytes survive the trip, seats are safe.
+//! Topology tests: merging is commutative, associative and idempotent, the encoding round-trips, and member
+//! identities are fenced.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +62,7 @@ fn any_topology() -> impl Strategy<Value = Topology> {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
             let mut topology = Topology { members, horizons, plan, lapses, ..cluster(&[]) };
             for (id, hlc, order) in orders {
-                // Of one time there is one order.
+                // Make the version depend on the directive, since one version identifies one directive.
                 let node = id * 8 + u64::from(matches!(order, Order::Leave { .. }));
                 topology.order(NodeId(id), Version { hlc: Hlc(hlc), node }, order);
             }
@@ -269,7 +270,7 @@ fn what_a_member_holds_lapses_until_it_has_come_back_empty() {
     assert!(!topology.lapse(NodeId(9), 1), "no member");
     assert!(topology.lapse(id, 1) && !topology.lapse(id, 1));
     assert_eq!(topology.lapsed(), BTreeSet::from([id]));
-    // It starts again and again with what it has.
+    // The member keeps restarting with its old data.
     topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.has_lapsed(id, 4) && topology.has_lapsed(id, 77) && !topology.has_lapsed(NodeId(1), 1));
     assert!(!topology.return_empty(id, 1), "it must be a later one");

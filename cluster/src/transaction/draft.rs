@@ -1,4 +1,4 @@
-//! What a running transaction has read and written.
+//! The read set and write set of a running transaction.
 
 use std::ops::Range;
 
@@ -10,34 +10,34 @@ use crate::key::KeyBuf;
 use crate::modify::{self, Modify, ModifyError, ModifyReply, limits};
 use crate::topology::Databases;
 
-/// The keys that a transaction has looked at, as it sees them.
+/// The keys that a transaction has accessed, with its own writes applied.
 #[derive(Debug, Default)]
 pub struct Draft {
     keys: HashTable<Drafted>,
     written_bytes: usize,
-    /// The [`gyre_storage::repeated_name_bytes`] of all writes: they are committed as one.
+    /// The sum of [`gyre_storage::repeated_name_bytes`] over all writes, since they are committed together.
     repeated_name_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Drafted {
     key: KeyBuf,
-    /// What it has read.
+    /// The record as read.
     seen: Record,
-    /// The same with its own rows.
+    /// The record with the transaction's own rows applied.
     present: Record,
     rows: Record,
 }
 
-/// What a change is made by.
+/// The context in which a transaction applies a read-modify-write.
 pub struct Around<'a> {
-    /// The time, which stands still while the transaction runs.
+    /// The current time, which is frozen while the transaction runs.
     pub now: UnixMillis,
-    /// See [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig): the actor of this node's counters, and the name under which it pushes
-    /// into lists.
+    /// The actor of this node's counters, and the writer ID for its list elements. See
+    /// [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
     pub actor: u64,
     pub pusher: u64,
-    /// A version of this node that comes after the one that is given.
+    /// Assigns a version of this node that is later than the given one.
     pub stamp: &'a dyn Fn(Version) -> Version,
 }
 
@@ -52,12 +52,12 @@ impl Drafted {
 }
 
 impl Draft {
-    /// What the transaction sees of `key`; `None` if that must be read first.
+    /// The transaction's view of `key`; `None` if the key must be read first.
     pub fn get(&self, key: KeyRef<'_>) -> Option<&Record> {
         self.keys.find(key.hash64(), |drafted| drafted.is_of(key)).map(|drafted| &drafted.present)
     }
 
-    /// `record` was read of `key`.
+    /// Adds `record` to the read set, unless `key` is already in it.
     pub fn read(&mut self, key: KeyRef<'_>, record: Record) {
         if self.get(key).is_none() {
             let (seen, rows) = (record.clone(), Record::ABSENT);
@@ -66,10 +66,10 @@ impl Draft {
         }
     }
 
-    /// Does `modify`, which has no context, to `key`, which was read.
+    /// Applies `modify`, which must have no causal context, to `key`, which must have been read.
     ///
     /// # Errors
-    /// What the key holds does not allow it. Nothing is changed then.
+    /// The key's record does not permit the operation. The write set is then unchanged.
     pub fn modify(
         &mut self,
         key: KeyRef<'_>,
@@ -80,8 +80,8 @@ impl Draft {
         let drafted = drafted.ok_or(ModifyError::BadContext)?;
         let actor = match modify {
             Modify::Run { .. } => around.pusher,
-            // Not the cell of INCR. That goes on from what this node holds, and a transaction in doubt may be stored elsewhere only. Then the
-            // name changes.
+            // Use a different cell than INCR, which builds on the local record. An in-doubt transaction may
+            // be stored only on other replicas, and the writer ID then changes.
             Modify::Add { .. } => around.pusher.wrapping_add(1),
             _ => around.actor,
         };
@@ -94,7 +94,7 @@ impl Draft {
             let version = (around.stamp)(drafted.present.newest_version());
             let row = row.row(key, version);
             if row.cell == Cell::Register {
-                // All that was before it is void, and need not be stored.
+                // A register row supersedes all earlier rows, so they need not be stored.
                 drafted.rows = Record::of_row(&row);
                 drafted.present = drafted.rows.clone();
             } else {
@@ -111,24 +111,25 @@ impl Draft {
         self.written_bytes
     }
 
-    /// All keys of `databases` were deleted.
+    /// Drops the keys of `databases`, which have been flushed.
     pub fn flush(&mut self, databases: Databases) {
         self.keys.retain(|drafted| !databases.iter().any(|one| one == drafted.key.key().db));
     }
 
-    /// The keys that it has written, with what they were and what they are.
+    /// The written keys, each with its record before and after the transaction's writes.
     pub fn written(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
         let written = self.keys.iter().filter(|drafted| !drafted.rows.is_absent());
         written.map(|drafted| (&drafted.key, &drafted.seen, &drafted.present))
     }
 
-    /// What there is to commit.
+    /// Converts the read and write sets into the parts to commit.
     pub fn into_parts(self) -> Vec<Part> {
         let part = |drafted: Drafted| Part::new(drafted.key, drafted.seen.digest(), drafted.rows);
         self.keys.into_iter().map(part).collect()
     }
 
-    /// Makes of a page of the keys of database `db`, of this `range` of position prefixes, what the transaction sees.
+    /// Overlays the transaction's writes on a scan `page` of database `db` that covers this `range` of
+    /// position prefixes.
     pub fn amend(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
         let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
         for (key, _, present) in self.written().filter(|(key, ..)| key.key().db == db) {
@@ -145,7 +146,7 @@ impl Draft {
         page.keys.sort_by_cached_key(|key| position(&key.name));
     }
 
-    /// How many keys of database `db` there are more in `slots`, or fewer, than others see.
+    /// The net change that the transaction's writes make to the number of keys of database `db` in `slots`.
     pub fn growth(&self, db: u8, slots: &SlotSet, now: UnixMillis) -> i64 {
         let is_counted = |key: KeyRef<'_>| key.db == db && slots.contains(key.slot());
         let written = self.written().filter(|(key, ..)| is_counted(key.key()));

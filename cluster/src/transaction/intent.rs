@@ -1,4 +1,4 @@
-//! Intents: what a coordinator asks a participant to prepare, and what the participant persists.
+//! Intents: the writes that a coordinator asks a participant to prepare, and that the participant persists.
 
 use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
 
@@ -6,7 +6,8 @@ use crate::key::KeyBuf;
 use crate::level::Quorums;
 use crate::node::NodeId;
 
-/// Identifies one attempt to commit a transaction: a version stamped by its coordinator, and so unique across restarts.
+/// Identifies one attempt to commit a transaction. It is a version assigned by the coordinator, and therefore
+/// unique across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(pub Version);
 
@@ -31,7 +32,8 @@ pub struct Part {
 }
 
 impl Part {
-    /// The part for `key`, of which a record with the digest `seen` was read, and `rows` are to be written.
+    /// The part for `key`, whose record was read with the digest `seen`, and to which `rows` are to be
+    /// written.
     #[must_use]
     pub fn new(key: KeyBuf, seen: u64, rows: Record) -> Part {
         Part { key, seen, rows, is_validated: true }
@@ -53,7 +55,7 @@ impl Part {
     }
 }
 
-/// The nodes of a transaction. They are fixed when it begins, whatever happens to the ring afterwards.
+/// The nodes of a transaction. They are fixed when it begins, regardless of later ring transitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     /// The Paxos acceptors of its outcome: 1 to 8 replicas of `slot`.
@@ -65,13 +67,14 @@ pub struct Members {
     pub(crate) epoch: u64,
 }
 
-/// What one participant is asked to prepare.
+/// The prepare request for one participant.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
     pub id: TransactionId,
     /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the younger aborts.
     pub(crate) started_at: Hlc,
-    /// The size of all keys and rows that the transaction writes, at any node. Its participants allow time in proportion.
+    /// The total size of the keys and rows that the transaction writes, across all nodes. Participants extend
+    /// their timeouts in proportion.
     pub(crate) total_bytes: u32,
     pub(crate) quorums: Quorums,
     /// `None` if the transaction only reads: the participant then validates, and persists nothing.

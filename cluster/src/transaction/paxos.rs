@@ -74,7 +74,7 @@ pub enum PaxosReply {
     Abstained,
 }
 
-/// What one node persists about the decision of one transaction: the state of a Paxos acceptor and learner.
+/// A node's durable state for the decision of one transaction, as a Paxos acceptor and learner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TransactionRecord {
     pub promised: Ballot,
@@ -117,10 +117,10 @@ impl TransactionRecord {
     }
 }
 
-/// What a [`Proposer`] needs next.
+/// The next step of a [`Proposer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// More replies.
+    /// Wait for more replies.
     Pending,
     /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in `acceptors`.
     Propose {
@@ -209,8 +209,9 @@ impl Proposer {
         NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised }
     }
 
-    /// A majority, or all that do not abstain. The two intersect unless a majority has lost its records; the second keeps the
-    /// transaction from being in doubt forever in that case.
+    /// Whether `acceptors` are a majority, or include every acceptor that does not abstain. These two kinds
+    /// of quorum intersect unless a majority has lost its records; in that case the second kind keeps the
+    /// transaction from being in doubt forever.
     fn is_quorum(&self, acceptors: u8) -> bool {
         2 * acceptors.count_ones() > self.acceptors.count_ones()
             || acceptors | self.abstained == self.acceptors

@@ -26,7 +26,7 @@ impl Intent {
         self.encode_with(self.parts.iter())
     }
 
-    /// As [`Intent::encode`], with `parts` in the place of its own.
+    /// Like [`Intent::encode`], with `parts` instead of the intent's own.
     pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a Part>) -> Vec<u8> {
         let mut out = Vec::with_capacity(256);
         for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {

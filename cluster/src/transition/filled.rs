@@ -1,8 +1,8 @@
-//! What a node must have before a change of the ring may go on.
+//! The streaming that a node must complete before a ring transition can advance.
 //!
-//! A slot is to pass from its old owners to its new ones. A new owner must have compared it with so many old ones that they meet
-//! every majority of them, and with each that leaves, for the sake of what was acknowledged by one node alone. Old owners that
-//! stay must do the same where fewer than before will make a majority.
+//! When a slot moves, each new owner must run anti-entropy with enough old owners to intersect every majority
+//! of them. It must also do so with each departing owner, which may hold writes that it alone acknowledged.
+//! Remaining owners must do the same if the majority size shrinks.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,10 @@ use crate::node::NodeId;
 use crate::ring::{Places, Ring, bit};
 use crate::topology::{Change, Order, Orders, Step};
 
-/// How much this node must have compared, and has; and which slots are not filled yet. In Fill a comparison counts that began after this
-/// node knew of the change, in Bridge one that began behind the fences of both.
+/// Computes this node's streaming progress, and the slots that are still incomplete.
+///
+/// In the fill phase, an anti-entropy session counts if it started after this node learned of the transition
+/// (`known`). In the bridge phase, it must have started after both nodes set their fences.
 pub(super) fn look(around: &Around<'_>, known: Hlc, fence: Option<Hlc>) -> (Progress, SlotSet) {
     let (mut progress, mut lacking) = (Progress::default(), SlotSet::default());
     let plan = &around.topology.plan;
@@ -49,17 +51,17 @@ pub(super) fn look(around: &Around<'_>, known: Hlc, fence: Option<Hlc>) -> (Prog
     (progress, lacking)
 }
 
-/// Who must compare some slot, be it down or not.
+/// The nodes, up or down, that must run anti-entropy for some slot.
 pub(super) fn comparing(keepers: &Ring) -> BTreeSet<NodeId> {
     who(keepers, must_compare)
 }
 
-/// Who must hand some slot over, be it down or not.
+/// The nodes, up or down, that must hand off some slot.
 pub(super) fn handing_over(keepers: &Ring) -> BTreeSet<NodeId> {
     who(keepers, |own, Places { old, new }| old & !new & bit(own) != 0)
 }
 
-/// Who `must` do something for some slot, by its place among the slot's.
+/// The nodes for which `must` holds in some slot, given their replica index and the slot's owner masks.
 fn who(keepers: &Ring, must: impl Fn(usize, Places) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for slot in 0..SLOTS {
@@ -70,7 +72,7 @@ fn who(keepers: &Ring, must: impl Fn(usize, Places) -> bool) -> BTreeSet<NodeId>
     nodes
 }
 
-/// What the clock of `node` showed behind its fence; `own` is this node's.
+/// The timestamp at which `node` set its fence. `own` is this node's fence timestamp.
 fn fence_of(around: &Around<'_>, node: NodeId, own: Option<Hlc>) -> Option<Hlc> {
     if node == around.node {
         return own;
@@ -79,22 +81,22 @@ fn fence_of(around: &Around<'_>, node: NodeId, own: Option<Hlc>) -> Option<Hlc> 
     said.fence.filter(|_| said.epoch == around.topology.plan.epoch)
 }
 
-/// Whether the node at place `own` must compare a slot of `places`.
+/// Whether the node at replica index `own` must run anti-entropy for a slot with the owners `places`.
 fn must_compare(own: usize, places: Places) -> bool {
     let Places { old, new } = places;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
     let is_fresh = old & bit(own) == 0;
     let shrinks = majority(new) < majority(old);
-    // Where nobody is new, one of those that stay does it for those that leave.
+    // If the slot gains no owner, one of the remaining owners collects the data of the departing ones.
     let is_for_leaving = new & !old == 0 && old & !new != 0 && new.trailing_zeros() as usize == own;
     new & bit(own) != 0 && (is_fresh || shrinks || is_for_leaving)
 }
 
-/// With which places a slot must have been compared.
+/// The replicas with which a slot must have completed anti-entropy.
 fn sources(places: Places, list: &[NodeId], change: &Change, orders: &Orders) -> Quorum {
     let Places { old, new } = places;
     let owners = old.count_ones() as usize;
-    // Of those that a person has called dead there is nothing to be had: the others are what is left.
+    // Owners that an operator has declared dead cannot be sources, so the surviving owners have to suffice.
     let is_dead = |node: &NodeId| matches!(orders.of(*node), Some(Order::Leave { is_dead: true }));
     let dead = list.iter().take(owners).filter(|node| is_dead(node)).count();
     let enough = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));

@@ -1,17 +1,23 @@
-//! Changes of the ring: nodes join it, leave it, or get another part of it, and nothing acknowledged is lost or hidden meanwhile.
+//! Ring transitions (rebalancing): nodes join, leave or change their share without losing or hiding any
+//! acknowledged write.
 //!
-//! A change has two steps ([`Step`](crate::topology::Step)), each decided by a majority of the owners ([`crate::decide`]):
+//! A transition has two phases ([`Step`](crate::topology::Step)), each decided by a majority of the owners
+//! ([`crate::decide`]):
 //!
-//! 1. **Fill**: the new owners copy what they are to own, by the same comparisons that repair makes. Requests know nothing of it.
-//! 2. **Bridge**: the old and the new owners must both agree to each request. Meanwhile each old owner puts up a *fence*: from
-//!    then on it refuses what is asked by an earlier plan. Whoever still goes by one can get no majority any more. Then the new
-//!    owners compare once more with enough old ones, behind their fences, and have all that was ever acknowledged.
+//! 1. **Fill**: the new owners stream their future data, using ordinary anti-entropy. Requests still go to
+//!    the old owners only.
+//! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
+//!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
+//!    uses one cannot reach a majority. The new owners then run anti-entropy again with enough fenced old
+//!    owners, after which they hold every acknowledged write.
 //!
-//! Then the ring is the new one. Until then all can be taken back. The steps are modelled exhaustively in
-//! `cluster/tests/transition`; what is decided when, here.
+//! The new ring then takes effect. Until that point the transition can be rolled back. The protocol is
+//! model-checked exhaustively in `cluster/tests/transition`. This module determines which step to propose,
+//! and when.
 //!
-//! Every member drives this core once a second. It says what it has done itself ([`Progress`], by gossip), and proposes the next
-//! step when all have done what it takes: the owner with the least id at once, the others later and later.
+//! Every member drives this state machine once a second. It gossips its own [`Progress`], and proposes the
+//! next step once all involved nodes have finished the current one. The owner with the lowest ID proposes
+//! immediately, and the others after increasing delays.
 
 mod filled;
 mod next;
@@ -31,52 +37,57 @@ use crate::topology::{Layout, Plan, Topology};
 
 pub use next::Obstacle;
 
-/// Records a second that a node sends and takes in while the ring changes, unless configured otherwise.
+/// Default streaming rate during a transition, in records per second that a node sends and receives.
 pub const FILL_RATE_DEFAULT: u32 = 20_000;
-/// How long an owner may be away before it is replaced, unless configured otherwise.
+/// Default time for which an owner may be down before it is replaced.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
-/// How long the members must have been the same before a change begins: nodes that are started together join together.
+/// How long the desired layout must be stable before a transition starts, so that nodes started together join
+/// together.
 const SETTLE: Duration = Duration::from_secs(5);
-/// How much later each further owner proposes.
+/// Additional delay before each successive owner proposes.
 const PROPOSE_AFTER: Duration = Duration::from_secs(2);
 /// How many owners keep proposing while no majority seems to be up. If all did, the messages would grow with the square of their number.
 const MINORITY_PROPOSERS_MAX: usize = 3;
-/// A fence is put up all the same if a peer still asks by an earlier plan after so long: it is frozen, or cut off.
+/// How long to wait before forcing a fence although a peer still uses an earlier plan. Such a peer is frozen
+/// or partitioned.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
-/// Whoever is to become an owner and is down for so long is left out.
+/// A joining node that has been down for this long is left out of the desired layout.
 const JOINER_PATIENCE: Duration = Duration::from_secs(600);
 
-/// What a node has done for the plan of an epoch.
+/// A node's progress on the plan of one epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The epoch.
     pub epoch: u64,
-    /// What its clock showed once it refused what is asked by a plan from before requests went as they go now.
+    /// The node's HLC value when it set its fence, that is, began to reject requests routed by a plan older
+    /// than the current routing.
     pub fence: Option<Hlc>,
-    /// How many of its slots it has compared, once for each old owner that it must compare them with.
+    /// Completed units of work. A slot counts once for each old owner with which it needs anti-entropy.
     pub filled: u32,
-    /// How many it must. If it leaves, how many hints it has yet to hand over, too.
+    /// Total units of work. For a departing node this includes the hints that it has yet to hand off.
     pub slots: u32,
-    /// For how long it has known of the plan, in seconds, and how many bytes it has received for comparing since.
+    /// Seconds since the node learned of the plan. `bytes` is the anti-entropy traffic that it has received
+    /// since then.
     pub seconds: u32,
     pub bytes: u64,
 }
 
 impl Progress {
-    /// Whether it has all that it must have.
+    /// Whether the node has completed all of its work.
     #[must_use]
     pub const fn is_filled(&self) -> bool {
         self.filled == self.slots
     }
 
-    /// How much of that is done, in percent.
+    /// The completed share of the work, in percent.
     #[must_use]
     pub fn percent(&self) -> u8 {
         let done = u64::from(self.filled) * 100 / u64::from(self.slots.max(1));
         if self.slots == 0 { 100 } else { u8::try_from(done).unwrap_or(100) }
     }
 
-    /// How long the rest may take, if it goes on as before; `None` while nothing can be said.
+    /// The estimated remaining time at the rate so far, or `None` if there is no progress to extrapolate
+    /// from.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
         let (done, left) = (u64::from(self.filled), u64::from(self.slots.saturating_sub(self.filled)));
@@ -84,82 +95,82 @@ impl Progress {
     }
 }
 
-/// What is known of a member.
+/// This node's view of another member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// Whether it answers.
+    /// Whether the member is up.
     pub is_up: bool,
-    /// How long it has not, as far as this node has seen while most members answered.
+    /// How long it has been down, counting only time in which this node could reach a majority.
     pub away: Duration,
-    /// What it has said last.
+    /// Its last reported progress.
     pub progress: Progress,
 }
 
-/// What the core goes by.
+/// The inputs to [`Transition::step`].
 #[derive(Clone, Copy)]
 pub struct Around<'a> {
-    /// The time.
+    /// The current monotonic time.
     pub now: MonoMicros,
     /// This node's hybrid clock.
     pub clock: Hlc,
     /// This node.
     pub node: NodeId,
-    /// The document.
+    /// The current topology.
     pub topology: &'a Topology,
-    /// Who keeps what by its plan, or is to.
+    /// The joint ring of the topology's plan: current and future owners.
     pub keepers: &'a Ring,
-    /// What this node has compared.
+    /// This node's record of completed anti-entropy sessions.
     pub verified: &'a Verified,
-    /// How many keys it keeps hints for.
+    /// Number of keys for which this node holds hints.
     pub hints: u64,
-    /// How many bytes it has received for comparing since it started.
+    /// Anti-entropy bytes received since startup.
     pub received: u64,
-    /// An owner that is away for longer is replaced by the others; never, if that is zero.
+    /// An owner that is down for longer than this is replaced. Zero disables replacement.
     pub replace_after: Duration,
     /// The other members.
     pub others: &'a BTreeMap<NodeId, Known>,
 }
 
-/// What is to be done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Have every coordinator refuse what is asked by an epoch before this one, if none of its peers may ask so any more, or in
-    /// any case. Answered by [`Transition::fenced`].
+    /// Make every coordinator reject requests from epochs before `epoch`, then call [`Transition::fenced`].
+    /// Unless forced, do so only once no peer can still send such requests.
     Fence {
-        /// The epoch.
+        /// The lowest epoch that remains accepted.
         epoch: u64,
-        /// In any case.
+        /// Whether to fence even if a peer still uses an earlier epoch.
         is_forced: bool,
     },
-    /// Compare these slots soon with whoever keeps them.
+    /// Run anti-entropy soon for these slots, with all of their replicas.
     Compare(SlotSet),
     /// Propose this as the next plan.
     Propose(Plan),
 }
 
-/// See the [module](self).
+/// One node's ring transition state machine. See the [module](self).
 #[derive(Debug)]
 pub struct Transition {
-    /// The epoch that is known, and since when, by both clocks.
+    /// The current epoch. `known_at` and `known_clock` are when this node learned of it, on both clocks.
     epoch: u64,
     known_at: MonoMicros,
     known_clock: Hlc,
-    /// How many bytes had been received by then.
+    /// Anti-entropy bytes received up to that moment.
     received: u64,
-    /// The epoch of the last fence, and what the clock showed then.
+    /// The epoch and timestamp of the last fence.
     fence: Option<(u64, Hlc)>,
-    /// What the ring is to be, and since when.
+    /// The desired layout, and since when it has been unchanged.
     wanted: Option<(Layout, MonoMicros)>,
-    /// Since when members have been down.
+    /// Since when each down member has been down.
     down: BTreeMap<NodeId, MonoMicros>,
-    /// Since when there has been something to propose.
+    /// The plan that is ready to be proposed, and since when.
     ready: Option<(Plan, MonoMicros)>,
     progress: Progress,
     obstacle: Option<Obstacle>,
 }
 
 impl Transition {
-    /// Nothing known yet.
+    /// Creates a state machine that knows no epoch yet.
     #[must_use]
     pub fn new(now: MonoMicros) -> Transition {
         Transition {
@@ -176,27 +187,27 @@ impl Transition {
         }
     }
 
-    /// What this node has done, for the others.
+    /// This node's progress, to be gossiped.
     #[must_use]
     pub fn progress(&self) -> Progress {
         self.progress
     }
 
-    /// What keeps the ring from being as it is wanted, if it is not.
+    /// The reason that the ring is not in its desired state, if there is one.
     #[must_use]
     pub fn obstacle(&self) -> Option<&Obstacle> {
         self.obstacle.as_ref()
     }
 
-    /// All coordinators refuse what is asked by an epoch before `epoch`, all that they had taken is stored, and then the clock
-    /// showed `clock`.
+    /// Reports that all coordinators reject requests from epochs before `epoch`, and that all requests they
+    /// had accepted are stored. `clock` is the HLC value after that.
     pub fn fenced(&mut self, epoch: u64, clock: Hlc) {
         if self.fence.is_none_or(|(known, _)| known < epoch) {
             self.fence = Some((epoch, clock));
         }
     }
 
-    /// To be called once a second.
+    /// Advances the state machine. Call once a second.
     pub fn step(&mut self, around: &Around<'_>) -> Vec<Effect> {
         let (plan, now) = (&around.topology.plan, around.now);
         let mut effects = Vec::new();
@@ -221,7 +232,7 @@ impl Transition {
             ..filled
         };
         if next::is_leaving(plan, around.node) {
-            // What it keeps for others it hands over first.
+            // A departing node must first hand off its hints.
             self.progress.slots += u32::try_from(around.hints).unwrap_or(u32::MAX);
         }
         if !lacking.is_empty() {
@@ -231,7 +242,7 @@ impl Transition {
         effects
     }
 
-    /// Proposes the next plan when it is this node's turn.
+    /// Proposes the next plan once this node's proposal delay has elapsed.
     fn propose(&mut self, around: &Around<'_>) -> Option<Effect> {
         let wanted = self.wanted(around);
         let next = next::plan(around, self.progress, &wanted);
@@ -262,7 +273,7 @@ impl Transition {
         (owners.contains_key(&around.node) && now >= turn).then_some(Effect::Propose(plan))
     }
 
-    /// What the ring is to be, without those that have been down for long.
+    /// The desired layout, excluding nodes that have been down for too long.
     fn wanted(&mut self, around: &Around<'_>) -> Layout {
         let mut wanted = around.topology.wanted();
         let layout = &around.topology.plan.layout;

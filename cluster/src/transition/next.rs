@@ -1,4 +1,4 @@
-//! What follows a plan.
+//! Computes the next plan of a ring transition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,36 +7,36 @@ use super::{Around, Known, Progress, filled};
 use crate::node::NodeId;
 use crate::topology::{Change, Layout, Order, Plan, Share, Step};
 
-/// So many nodes that are down at once,
+/// An outage requires at least this many owners to be down at once.
 const OUTAGE_MIN: usize = 3;
-/// and more than one of so many, are an outage.
+/// An outage also requires more than `1 / OUTAGE_PART` of the owners to be down.
 const OUTAGE_PART: usize = 20;
 
-/// What a change of the ring waits for, or cannot do without.
+/// The reason that a ring transition is waiting or cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// Fewer nodes would be left than each key has replicas.
+    /// Fewer owners would remain than the replication factor.
     #[error(
         "{owners} nodes would be left for {replication_factor} replicas of each key: add a node first, or lower the replication \
          factor"
     )]
     TooFew {
-        /// How many would be left.
+        /// Number of owners that would remain.
         owners: usize,
-        /// On how many each key is kept.
+        /// The desired replication factor.
         replication_factor: u8,
     },
-    /// A slot would have more owners, old and new ones, than a request can ask.
+    /// A slot would have more old and new owners together than a request can address.
     #[error("too much is to change at once: change one node, or the replication factor by one, at a time")]
     TooMuch,
-    /// Nodes are to join and do not answer.
+    /// These joining nodes are down.
     #[error("{} is to join and does not answer", names(.0))]
     Down(Vec<NodeId>),
-    /// Owners are to hand over what others are to own, and do not answer.
+    /// These owners must hand off data but are down.
     #[error("{} is to hand over a part of its data and does not answer: start it, or remove it as dead", names(.0))]
     Silent(Vec<NodeId>),
-    /// Nodes have not said yet that they have done their part.
+    /// These nodes have not yet reported that they are done.
     #[error("waiting for {}", names(.0))]
     Waiting(Vec<NodeId>),
 }
@@ -46,7 +46,7 @@ fn names(nodes: &[NodeId]) -> String {
     names.join(", ")
 }
 
-/// The plan to be proposed, if any; `progress` is this node's own.
+/// The plan to propose, if any. `progress` is this node's own progress.
 pub(super) fn plan(
     around: &Around<'_>,
     progress: Progress,
@@ -58,7 +58,8 @@ pub(super) fn plan(
     }
     let Some(change) = &plan.change else { return begin(around, wanted) };
     if is_taken_back(around, change, wanted) {
-        // Requests that ask both lists do no harm while others ask one.
+        // Roll back. Requests that still use the joint quorum are harmless while others use only the old
+        // owners.
         return Ok(Some(Plan { epoch: plan.epoch + 1, change: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
@@ -66,7 +67,7 @@ pub(super) fn plan(
         let known = if *id == around.node { Some(&own) } else { around.others.get(id) };
         known.is_some_and(|known| known.progress.epoch == plan.epoch && known.progress.is_filled())
     };
-    // Whoever has nothing to copy or to hand over may be down.
+    // Nodes with nothing to stream or hand off may be down.
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
     let involved: BTreeSet<NodeId> = filled::comparing(around.keepers).into_iter().chain(leaving).collect();
     let missing: Vec<NodeId> = involved.into_iter().filter(|id| !is_done(id)).collect();
@@ -85,14 +86,15 @@ pub(super) fn plan(
     }))
 }
 
-/// Whether `node` is to hand on what it owns.
+/// Whether `node` is a departing owner that must hand off its data.
 pub(super) fn is_leaving(plan: &Plan, node: NodeId) -> bool {
     let is_owner = plan.layout.owners.contains_key(&node);
     let stays = |change: &Change| change.layout.owners.contains_key(&node) || change.given_up.contains(&node);
     is_owner && plan.change.as_ref().is_some_and(|change| !stays(change))
 }
 
-/// The layout with the disks that its owners have now, if that is another one: whoever has lost its disk gets its voice back.
+/// The layout with its owners' current disk IDs, if any has changed. Deciding it restores the vote of an
+/// owner that lost its disk.
 fn reseat(around: &Around<'_>) -> Option<Layout> {
     let (plan, members) = (&around.topology.plan, &around.topology.members);
     let mut layout = plan.layout.clone();
@@ -102,11 +104,11 @@ fn reseat(around: &Around<'_>) -> Option<Layout> {
     (layout != plan.layout).then_some(layout)
 }
 
-/// Begins to make the ring what is wanted, if it is not.
+/// The plan that starts a transition to `wanted`, unless the ring already matches it.
 fn begin(around: &Around<'_>, wanted: &Layout) -> Result<Option<Plan>, Obstacle> {
     let plan = &around.topology.plan;
     let mut layout = wanted.clone();
-    // Whoever is down can copy nothing.
+    // A joining node that is down cannot stream data.
     let is_absent = |id: &NodeId| {
         let is_up = *id == around.node || around.others.get(id).is_some_and(|other| other.is_up);
         !is_up && !plan.layout.owners.contains_key(id)
@@ -137,7 +139,8 @@ fn begin(around: &Around<'_>, wanted: &Layout) -> Result<Option<Plan>, Obstacle>
     Ok(Some(Plan { epoch: plan.epoch + 1, change, ..plan.clone() }))
 }
 
-/// Who joins takes the places of one that leaves, if there is one: then only the ranges of that one move, and once.
+/// Gives each joining node the tokens of a departing node, if there is one. Only that node's ranges then
+/// move, and only once.
 fn take_places(from: &Layout, to: &mut Layout) {
     let kept: BTreeSet<NodeId> = from
         .owners
@@ -147,7 +150,8 @@ fn take_places(from: &Layout, to: &mut Layout) {
         .collect();
     let left = from.owners.iter().filter(|(id, _)| !to.owners.contains_key(id));
     let mut free: Vec<NodeId> = left.map(|(_, share)| share.tokens).rev().collect();
-    // Whose own places another one has takes those of one that has left them.
+    // If another node has inherited a joining node's own tokens, the joining node takes a set that is no
+    // longer in use.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !kept.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
         let own = || if kept.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
@@ -155,8 +159,10 @@ fn take_places(from: &Layout, to: &mut Layout) {
     }
 }
 
-/// The owners that have been away for so long that the others replace them. An outage is not a death: while many are away at once,
-/// or most of a rack, nobody is; nor where too few would be left.
+/// The owners that have been down for long enough to be replaced.
+///
+/// Returns none during an outage, when many owners or most of a rack are down at once, since those nodes are
+/// likely to return. Also returns none if too few owners would remain.
 pub(super) fn long_gone(around: &Around<'_>, wanted: &Layout) -> BTreeSet<NodeId> {
     let owners = &around.topology.plan.layout.owners;
     let away = |id: &NodeId| around.others.get(id).filter(|known| !known.is_up).map(|known| known.away);
@@ -178,7 +184,7 @@ pub(super) fn long_gone(around: &Around<'_>, wanted: &Layout) -> BTreeSet<NodeId
     if may_go { gone } else { BTreeSet::new() }
 }
 
-/// `from` with the part that one node has in `to`.
+/// `from`, with the share of a single node changed to match `to`.
 fn one_node(from: &Layout, to: &Layout) -> Option<Layout> {
     let ids: BTreeSet<NodeId> = from.owners.keys().chain(to.owners.keys()).copied().collect();
     let other = ids.into_iter().find(|id| from.owners.get(id) != to.owners.get(id))?;
@@ -190,7 +196,7 @@ fn one_node(from: &Layout, to: &Layout) -> Option<Layout> {
     Some(layout)
 }
 
-/// Whether some part of the change from `layout` to `next` is no longer wanted.
+/// Whether any part of the transition is no longer desired, so that it must be rolled back.
 fn is_taken_back(around: &Around<'_>, change: &Change, wanted: &Layout) -> bool {
     let (layout, next) = (&around.topology.plan.layout, &change.layout);
     let part = |share: Option<&Share>| share.map(|share| (share.rack.clone(), share.vnodes));
@@ -203,7 +209,7 @@ fn is_taken_back(around: &Around<'_>, change: &Change, wanted: &Layout) -> bool 
         !wanted.owners.contains_key(id) && around.others.get(id).is_some_and(|known| !known.is_up)
     };
     let factors = [layout, next, wanted].map(|layout| layout.replication_factor);
-    // Whoever was to stay, and has died: then a change that goes on without it.
+    // If a node of the target layout has died, roll back, so that a new transition can proceed without it.
     next.owners.keys().any(is_dead)
         || layout.owners.keys().chain(next.owners.keys()).any(is_back)
         || (factors[0] != factors[1] && factors[2] != factors[1])

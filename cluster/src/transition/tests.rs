@@ -1,4 +1,4 @@
-//! Claims about who proposes what, and when.
+//! Tests of which node proposes which plan, and when.
 
 use gyre_storage::{SLOTS, SlotRun, Version};
 
@@ -23,7 +23,7 @@ fn member(id: u64) -> Member {
     }
 }
 
-/// Members that hear each other at once, each with its core. What one of them proposes is decided.
+/// A cluster with instant gossip and one state machine per member. Every proposal is decided immediately.
 struct Cluster {
     topology: Topology,
     cores: BTreeMap<NodeId, Transition>,
@@ -61,7 +61,7 @@ impl Cluster {
         assert!(self.topology.order(NodeId(id), Version { hlc: self.clock(), node: 1 }, order));
     }
 
-    /// These nodes are down from now on.
+    /// Makes exactly these nodes down from now on.
     fn lose(&mut self, ids: &[u64]) {
         (self.down, self.down_since) = (ids.iter().copied().map(NodeId).collect(), self.seconds);
     }
@@ -74,7 +74,7 @@ impl Cluster {
         Hlc::from_millis(self.seconds * 1_000)
     }
 
-    /// Lets a second pass. What is to be compared is, if `is_compared`.
+    /// Advances time by one second. Requested anti-entropy sessions complete only if `is_compared`.
     fn pass(&mut self, is_compared: bool) -> Option<Plan> {
         self.seconds += 1;
         let (now, clock, keepers) = (self.now(), self.clock(), self.topology.plan.rings().keepers);
@@ -121,7 +121,7 @@ impl Cluster {
         proposed
     }
 
-    /// Lets time pass until something is decided.
+    /// Advances time until a plan is decided.
     fn decide(&mut self) -> Plan {
         (0..120).find_map(|_| self.pass(true)).expect("something is decided")
     }
@@ -158,7 +158,7 @@ fn nothing_goes_on_before_all_is_compared_behind_the_fences() {
     let progress = cluster.cores[&NodeId(4)].progress();
     assert_eq!((progress.percent(), progress.seconds_left(), progress.is_filled()), (0, None, false));
     cluster.decide();
-    // What was compared for the first step does not count for the second.
+    // Anti-entropy sessions from the fill phase do not count for the bridge phase.
     assert_eq!((0..60).find_map(|_| cluster.pass(false)), None);
     cluster.decide();
     assert_eq!(cluster.owners(), [1, 2, 3, 4]);
@@ -264,7 +264,7 @@ fn who_joins_as_another_leaves_takes_its_places() {
         (cluster.owners(), cluster.topology.plan.layout.owners[&NodeId(5)].tokens),
         (vec![1, 3, 4, 5], NodeId(2))
     );
-    // Whose places are taken gets free ones when it comes back.
+    // A returning node whose tokens were inherited gets an unused set.
     cluster.order(2, Order::Own { rack: None, vnodes: 8 });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.topology.plan.layout.owners[&NodeId(2)].tokens, NodeId(5));
@@ -276,7 +276,7 @@ fn an_owner_that_has_nothing_to_do_may_be_down_and_one_that_is_called_dead_meanw
     cluster.join(5);
     cluster.decide();
     cluster.lose(&[2]);
-    // It is to hand on a part, which others may not have.
+    // Node 2 must hand off slots, and may hold writes that the other replicas lack.
     assert_eq!((0..60).find_map(|_| cluster.pass(true)), None);
     assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::Silent(vec![NodeId(2)])));
     cluster.order(2, Order::Leave { is_dead: true });

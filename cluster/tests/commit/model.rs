@@ -13,7 +13,7 @@ use stateright::{Model, Property};
 
 const COORDINATOR: usize = 0;
 
-/// A deliberate deviation from the protocol, which the checker must find.
+/// A planted bug: a deviation from the protocol that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// Gyre 1.0: intents are kept in memory only.
@@ -84,10 +84,10 @@ pub(crate) struct State {
     nodes: Vec<Node>,
     network: BTreeSet<(usize, Body)>,
     phase: Phase,
-    /// The nodes whose prepare the coordinator has heard of, and those that it had heard of when it proposed.
+    /// The nodes that the coordinator knows to have prepared: now, and at the time it proposed.
     prepared: u8,
     counted: u8,
-    /// What the coordinator has concluded. After an abort it runs the commands again.
+    /// The outcome as known to the coordinator. After an abort it reruns the commands.
     outcome: Option<Decision>,
     recoveries: u8,
 }
@@ -291,7 +291,8 @@ impl Transaction {
         state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
     }
 
-    /// Once any of it is visible, a majority of each key's replicas has applied it or blocks the key with an intent.
+    /// Once any part of the transaction is visible, a majority of each key's replicas has applied it or
+    /// blocks the key with an intent.
     fn is_atomic(&self, state: &State) -> bool {
         let holds = |node: &usize| {
             let Node { has_applied, memory, disk, .. } = state.nodes[*node];

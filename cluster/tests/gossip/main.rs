@@ -1,6 +1,6 @@
-//! Gossip in simulated clusters of 10 and 50 nodes: who is up and down to whom, and how far changes get. A failing seed
-//! is printed; `GYRE_SEED=n` runs only that one. Figures for larger clusters: `cargo run --release -p gyre-cluster
-//! --example gossip_figures`.
+//! Tests of failure detection and dissemination in simulated gossip clusters of 10 and 50 nodes. A failure
+//! prints its seed; `GYRE_SEED=n` runs only that seed. For measurements of larger clusters, run `cargo run
+//! --release -p gyre-cluster --example gossip_figures`.
 
 #![expect(
     clippy::indexing_slicing,

@@ -1,5 +1,5 @@
-//! A simulated cluster of gossiping nodes: virtual time, a network that delays, loses and is cut, nodes that crash,
-//! pause and restart. The same seed gives the same run.
+//! A deterministic simulation of a gossiping cluster: virtual time; a network with delay, loss and
+//! partitions; and nodes that crash, pause and restart. The same seed gives the same run.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, HashMap};
@@ -14,13 +14,14 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::{Endpoint, Member, Topology};
 use gyre_cluster::transition::Progress;
 
-/// The delay of a message: 0.5 to 10 ms, evenly.
+/// Message delay: uniform between 0.5 and 10 ms.
 const DELAY_US: (u64, u64) = (500, 10_000);
 
-/// Everyone is marked up by everyone at the start: in a greater world that is too much to keep.
+/// Largest cluster for which "up" verdicts are recorded. At the start, every node marks every other node up,
+/// which is too many verdicts for a larger cluster.
 const UPS_NODES_MAX: usize = 1_000;
 
-/// A node was marked up or down by another.
+/// An observer marked a peer up or down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) at_us: u64,
@@ -29,7 +30,7 @@ pub(crate) struct Verdict {
     pub(crate) is_up: bool,
 }
 
-/// A change of one node, and when each node had it.
+/// A change in one node's gossip state, and when each node received it.
 pub(crate) struct Change {
     node: NodeId,
     incarnation: u64,
@@ -65,7 +66,7 @@ impl PartialOrd for Planned {
 }
 
 impl Ord for Planned {
-    /// The earliest is the greatest: a heap gives it first.
+    /// Reversed, so that the max-heap pops the earliest event first.
     fn cmp(&self, other: &Planned) -> Ordering {
         (other.at_us, other.order).cmp(&(self.at_us, self.order))
     }
@@ -75,11 +76,11 @@ struct Node {
     gossip: Gossip,
     document: Rc<Topology>,
     is_alive: bool,
-    /// Counts the starts: also the incarnation.
+    /// The number of starts, which is also the incarnation.
     life: u64,
-    /// Until then it neither ticks nor takes messages; they wait.
+    /// Until this time the node does not tick, and its messages queue up.
     paused_until_us: u64,
-    /// Which side of a cut network it is on.
+    /// The node's side of a network partition.
     side: u8,
     sent_bytes: u64,
 }
@@ -93,9 +94,9 @@ pub(crate) struct World {
     agenda: BinaryHeap<Planned>,
     now_us: u64,
     order: u64,
-    /// How many of a thousand messages are lost.
+    /// Message loss rate, per thousand.
     pub(crate) loss_per_mille: u64,
-    /// Whom nodes marked up and down; in a world of more than [`UPS_NODES_MAX`] only down.
+    /// All up and down verdicts; only down verdicts in a cluster of more than [`UPS_NODES_MAX`] nodes.
     pub(crate) verdicts: Vec<Verdict>,
     pub(crate) longest_message: usize,
     changes: Vec<Change>,
@@ -103,7 +104,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// `count` nodes that start within one interval, knowing nothing of each other but the document.
+    /// Creates `count` nodes that start within one gossip interval and know only the topology document.
     pub(crate) fn new(count: usize, seed: u64, settings: GossipSettings) -> World {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut ids: Vec<NodeId> = (0..count).map(|_| NodeId::from_random(random.u64(..))).collect();
@@ -127,7 +128,7 @@ impl World {
             effects: Vec::new(),
         };
         for at in 0..count {
-            // Each has its own beat: in step, all messages would be on the way at the same time.
+            // Give each node its own phase. In lockstep, all messages would be in flight at the same time.
             let delay_us = world.random.u64(..settings.interval_ms * 1_000);
             let node = world.fresh(at, 1, &document, world.now_us + delay_us);
             world.nodes.push(node);
@@ -160,7 +161,8 @@ impl World {
         self.now_us = end_us;
     }
 
-    /// Runs for a part of an interval, so that what comes next is not in step with anyone's rounds.
+    /// Runs for a random fraction of an interval, so that the next event is not aligned with any node's
+    /// rounds.
     pub(crate) fn run_off_beat(&mut self) {
         let ms = self.random.u64(..self.settings.interval_ms);
         self.run_for(ms);
@@ -170,24 +172,25 @@ impl World {
         self.nodes[node].is_alive = false;
     }
 
-    /// Starts a crashed node again, under its next incarnation.
+    /// Restarts a crashed node with its next incarnation.
     pub(crate) fn restart(&mut self, node: usize) {
         let (life, document) = (self.nodes[node].life + 1, Rc::clone(&self.nodes[node].document));
         self.nodes[node] = self.fresh(node, life, &document, self.now_us);
         self.plan(0, Happening::Tick { node, life });
     }
 
-    /// The node stands still for so long, as under SIGSTOP; what is sent to it waits.
+    /// Freezes the node for `ms`, as SIGSTOP would. Its messages queue up.
     pub(crate) fn pause(&mut self, node: usize, ms: u64) {
         self.nodes[node].paused_until_us = self.now_us + ms * 1_000;
     }
 
-    /// Cuts the network between those of which `is_away` is true and the others. All false mends it.
+    /// Partitions the nodes for which `is_away` is true from the rest. If it is false for all, the partition
+    /// heals.
     pub(crate) fn cut(&mut self, is_away: impl Fn(usize) -> bool) {
         self.nodes.iter_mut().enumerate().for_each(|(at, node)| node.side = u8::from(is_away(at)));
     }
 
-    /// The node changes what it says of itself. Answers the number of the change.
+    /// Changes the node's own gossip state. Returns the index of the change.
     pub(crate) fn change(&mut self, node: usize) -> usize {
         let now = MonoMicros(self.now_us);
         let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
@@ -206,7 +209,8 @@ impl World {
         self.changes.len() - 1
     }
 
-    /// How long after the change each node that lives had it, in microseconds, ascending; `None` if one has it not.
+    /// The propagation delay of the change to each live node, in microseconds, sorted; `None` if any has not
+    /// received it.
     pub(crate) fn spread_us(&self, change: usize) -> Option<Vec<u64>> {
         let change = &self.changes[change];
         let had = change.had_us.iter().zip(&self.nodes).filter(|(_, node)| node.is_alive);
@@ -216,7 +220,7 @@ impl World {
         Some(spread)
     }
 
-    /// A document that `node` alone has so far.
+    /// Installs a topology document on `node` only.
     pub(crate) fn install(&mut self, node: usize, document: Topology) {
         self.nodes[node].gossip.set_topology(MonoMicros(self.now_us), &document);
         self.nodes[node].document = Rc::new(document);
@@ -234,7 +238,7 @@ impl World {
         self.ids[node]
     }
 
-    /// Bytes sent by each node since they were asked for last.
+    /// Bytes sent by each node since the previous call.
     pub(crate) fn take_sent_bytes(&mut self) -> Vec<u64> {
         self.nodes.iter_mut().map(|node| std::mem::take(&mut node.sent_bytes)).collect()
     }

@@ -1,28 +1,29 @@
-//! Looks at every state that can be reached.
+//! Exhaustive depth-first search of the reachable states.
 
 use crate::rules::Model;
 use crate::state::{Event, Read, START};
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// The most states looked at: the set takes 1.1 GB, and would double soon after.
+/// Maximum number of states to explore. The set then takes 1.1 GB, and would double soon after.
 const STATES_MAX: usize = 55_000_000;
 
-/// What came of exploring a model.
+/// The result of exploring a model.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// No read misses the write in any of so many states.
+    /// No read misses the write in any of the `states` reachable states.
     Holds { states: usize },
-    /// Nor in the first [`STATES_MAX`], but there are more.
+    /// No read misses the write in the first [`STATES_MAX`] states, but there are more.
     Unfinished,
-    /// These events end with a read that misses the write.
+    /// A counterexample: these events end with a read that misses the write.
     Missed(Vec<Event>),
 }
 
-/// Follows each order of events to its end, or to a state seen before.
+/// Follows every order of events until it ends or reaches a visited state.
 pub(crate) fn explore(model: &Model) -> Outcome {
     let mut seen: HashSet<u128, BuildHasherDefault<Mix>> = HashSet::from_iter([START.packed()]);
-    // States to go on from, each with the event that led there and how many came before it.
+    // The stack of states to expand, each with the event that led to it and the path length before that
+    // event.
     let mut ahead = vec![(START, None, 0)];
     let mut path = Vec::new();
     let mut next = Vec::new();
@@ -45,13 +46,13 @@ pub(crate) fn explore(model: &Model) -> Outcome {
     Outcome::Holds { states: seen.len() }
 }
 
-/// Hashes one packed state: much faster than the standard hasher, which also withstands an attacker.
+/// A hasher for one packed state. Much faster than the standard hasher, which also resists collision attacks.
 #[derive(Default)]
 struct Mix(u64);
 
 impl Hasher for Mix {
     fn write_u128(&mut self, packed: u128) {
-        // The set looks at the lowest bits first: the fold and the product let every field reach them.
+        // The set uses the lowest bits first; the fold and the multiplication mix every field into them.
         let product = (packed ^ packed >> 67).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
         self.0 = (product >> 64) as u64;
     }

@@ -1,19 +1,20 @@
-//! An exhaustive model of a ring's transition: whatever the order of events, no read misses what was acknowledged, or
-//! shown by an earlier read.
+//! Exhaustive model check of a ring transition: in any order of events, no read misses a write that was
+//! acknowledged or returned by an earlier read.
 //!
-//! **Modelled**: one key, one transition from its old owners to its new ones, one write and two reads at QUORUM. The
-//! write may stop anywhere. The first read may show it before it is acknowledged; the second begins when it was
-//! acknowledged or shown, and must find it. Each has a coordinator that may be cut off or frozen, and so goes by any
-//! step decided so far. Old owners are fenced, owners compare what they hold, those that lost the key remove it, and the
-//! transition may be cancelled, all in any order. Whether enough have answered is asked of the server's own `Quorum`.
+//! **Modeled**: one key, one transition from its old owners to its new owners, and one write and two reads at
+//! QUORUM. The write may stop at any point. The first read may return it before it is acknowledged. The
+//! second read starts after the write was acknowledged or returned, and must find it. Each coordinator may be
+//! partitioned or frozen, and so may act on any step decided so far. In any order, old owners are fenced,
+//! owners run anti-entropy, former owners delete the key, and the transition may be canceled. Quorums are
+//! evaluated by the server's own `Quorum`.
 //!
-//! **Not modelled**: how steps are decided (here there is one at a time), stand-ins and hints, ONE and ALL,
-//! read-modify-writes, a second transition, and how a fence comes about: here it is one event, after which a node gives
-//! no answer that counts for a step before Bridge.
+//! **Not modeled**: how steps are decided (here, one at a time), fallbacks and hints, ONE and ALL,
+//! read-modify-writes, a second transition, and the fencing protocol. A fence is a single event, after which
+//! a node sends no reply that counts for a step before Bridge.
 //!
-//! **What it proves**: for the transitions below, that the rules (`rules.rs`) hold in every state that can be reached.
-//! That the model can see faults is shown by leaving out one rule after the other: each time it finds events that end
-//! with a read that misses the write.
+//! **Result**: for the transitions below, the rules (`rules.rs`) are safe in every reachable state. To show
+//! that the model can detect faults, each rule is removed in turn, and each time the search finds a read that
+//! misses the write.
 
 #![allow(clippy::indexing_slicing, reason = "a model over its own few nodes, where a panic is a failed test")]
 
@@ -25,9 +26,11 @@ use explorer::{Outcome, explore};
 use rules::Model;
 use state::Weakening;
 
-/// Looks at all states of a transition from the owners `old` to the owners `new`, of which nobody hears `given_up`.
+/// Checks all states of a transition from the owners `old` to the owners `new`, with the expired members
+/// `given_up` unreachable.
 ///
-/// Their number is claimed, too: a rule that keeps something from ever happening would prove nothing.
+/// Also asserts the number of states, since a rule that accidentally disabled some event would make the check
+/// vacuous.
 fn holds(old: &str, new: &str, given_up: &str, states: usize) {
     let outcome = explore(&Model::new(old, new, given_up, None));
     assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, given up: {given_up:?}");
@@ -79,7 +82,7 @@ fn without_any_one_of_the_rules_a_read_misses_the_write() {
         (Weakening::OneSourceLess, "ABC", "ABD"),
         (Weakening::FreshNeedNotCompare, "ABC", "ABD"),
         (Weakening::EmptiedAnswer, "ABC", "ABD"),
-        // A majority gets smaller only here.
+        // The only one of these transitions in which the majority shrinks.
         (Weakening::StayingNeedNotCompare, "ABC", "A"),
     ] {
         let outcome = explore(&Model::new(old, new, "", Some(weakening)));

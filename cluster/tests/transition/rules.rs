@@ -1,18 +1,19 @@
-//! The rules: what may happen next.
+//! The transition relation of the model: the events that are enabled in each state.
 
 use crate::state::{Event, Nodes, Read, State, Step, Weakening, Write};
 use gyre_cluster::level::{Consistency, Quorum};
 
-/// The rules, for one transition.
+/// The model of one ring transition.
 pub(crate) struct Model {
     old: Nodes,
     new: Nodes,
-    /// Old owners that nobody hears: they are neither fenced nor compared with, and still answer whom they hear.
+    /// Old owners that are expired members. They are neither fenced nor used for anti-entropy, but still
+    /// reply to coordinators that reach them.
     given_up: Nodes,
     weakening: Option<Weakening>,
     old_agree: Quorum,
     new_agree: Quorum,
-    /// With whom an owner must have compared.
+    /// The old owners with which an owner must have completed anti-entropy.
     sources: Quorum,
 }
 
@@ -20,7 +21,7 @@ impl Model {
     pub(crate) fn new(old: &str, new: &str, given_up: &str, weakening: Option<Weakening>) -> Model {
         let [old, new, given_up] = [old, new, given_up].map(Nodes::named);
         let majority = |owners: Nodes| Consistency::Quorum.needed(owners.count());
-        // So many owners meet every majority.
+        // Any set of this many owners intersects every majority.
         let enough = old.count() - majority(old) + 1;
         let leaving = old.without(new | given_up);
         let sources = if weakening == Some(Weakening::OneSourceLess) {
@@ -36,7 +37,7 @@ impl Model {
         self.weakening == Some(rule)
     }
 
-    /// All that may happen next, and what comes of it.
+    /// Appends every enabled event, with its successor state, to `next`.
     pub(crate) fn events(&self, now: &State, next: &mut Vec<(Event, State)>) {
         self.decide(now, next);
         self.compare(now, next);
@@ -55,8 +56,8 @@ impl Model {
         next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*now })));
     }
 
-    /// Whether all new owners have compared with enough old ones, themselves included. Those that stay must do so only
-    /// if fewer than before will make a majority.
+    /// Whether every new owner has completed anti-entropy with enough old owners, counting itself. Owners
+    /// that stay must do so only if the majority shrinks.
     fn is_filled(&self, now: &State) -> bool {
         let shrinks = self.new_agree.needed() < self.old_agree.needed();
         self.new.each().all(|node| {
@@ -70,7 +71,8 @@ impl Model {
         })
     }
 
-    /// Fences, and comparisons with those behind one. Only the new owner takes rows: more copies could only hide faults.
+    /// Fences, and anti-entropy with fenced nodes. Only the new owner receives rows, since extra copies could
+    /// only mask faults.
     fn compare(&self, now: &State, next: &mut Vec<(Event, State)>) {
         if now.step != Step::Bridge {
             return;
@@ -92,9 +94,10 @@ impl Model {
         }
     }
 
-    /// Who does not own the key in the end removes it.
+    /// Nodes that do not own the key after the transition delete it.
     fn empty(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        // Nobody relies on new owners before Close, so that they may forget without refusing anything afterwards.
+        // No request relies on new owners before Close, so after a cancellation they can delete the key
+        // without rejecting later requests.
         let (losing, refusing) = match now.step {
             Step::Fill | Step::Bridge => return,
             Step::Closed => (self.old.without(self.new), true),
@@ -106,7 +109,8 @@ impl Model {
         }
     }
 
-    /// What some coordinator may take for the latest step: any so far. A cancelled transition was never closed.
+    /// The steps that a coordinator may believe to be current: any step so far. A canceled transition was
+    /// never closed.
     fn known(now: &State) -> impl Iterator<Item = Step> {
         let latest = now.step;
         [Step::Fill, Step::Bridge, Step::Closed, Step::Cancelled]
@@ -114,13 +118,13 @@ impl Model {
             .filter(move |step| *step <= latest && (*step != Step::Closed || latest == Step::Closed))
     }
 
-    /// Whether `node` answers a coordinator that knows nothing after the step `by`.
+    /// Whether `node` replies to a coordinator whose latest known step is `by`.
     fn answers(&self, now: &State, node: Nodes, by: Step) -> bool {
         let emptied = now.emptied.has(node) && !self.lacks(Weakening::EmptiedAnswer);
         !(now.fenced.has(node) && by < Step::Bridge || emptied && by < Step::Closed)
     }
 
-    /// Who must agree to a request by a step; `old_suffice` is a weakening.
+    /// The quorum for a request made under the step `by`. `old_suffice` enables a weakening.
     fn level(&self, by: Step, old_suffice: bool) -> Quorum {
         match by {
             Step::Bridge if !old_suffice => self.old_agree.and(self.new_agree),
@@ -142,7 +146,8 @@ impl Model {
             Write::Running { by, acked } => (by, acked),
         };
         let to = match by {
-            // In Fill the new owners are sent nothing, but may copy the row at any time.
+            // In Fill, writes are not sent to the new owners, but streaming may copy the row to them at any
+            // time.
             Step::Fill | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,
             Step::Cancelled => self.old,
@@ -186,7 +191,8 @@ impl Model {
             let read = if now.write == Write::Known { Read::Missed } else { Read::Ended };
             next.push((Event::ShowNothing, State { read, ..*now }));
         } else {
-            // It shows the row once those that make its level hold it, so that no later read goes back.
+            // Read repair: the read returns the row only once a quorum holds it, so that later reads cannot
+            // go back in time.
             let lacking = answered.without(holding | repaired);
             for node in lacking.each().filter(|node| self.answers(now, *node, by)) {
                 let read = Read::Running { by, answered, holding, repaired: repaired | node };

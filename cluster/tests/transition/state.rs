@@ -1,14 +1,14 @@
-//! What the model is made of: nodes, steps, the state between two events.
+//! The types of the model: nodes, steps, and the state between two events.
 
 use std::fmt;
 use std::ops::BitOr;
 
-/// A set of nodes, as the mask that `Quorum` takes; one node is a set of one.
+/// A set of nodes, as the bit mask that `Quorum` takes. A single node is a set of one.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Nodes(pub(crate) u8);
 
 impl Nodes {
-    /// The nodes with these letters, of A to E.
+    /// The nodes named by these letters, from A to E.
     pub(crate) fn named(letters: &str) -> Nodes {
         Nodes(letters.bytes().fold(0, |mask, letter| mask | 1 << (letter - b'A')))
     }
@@ -29,7 +29,7 @@ impl Nodes {
         (0..NODES_MAX).map(|index| Nodes(1 << index)).filter(move |node| self.has(*node))
     }
 
-    /// The place of a single node in an array.
+    /// The array index of a single node.
     pub(crate) fn index(self) -> usize {
         self.0.trailing_zeros() as usize
     }
@@ -51,20 +51,20 @@ impl fmt::Debug for Nodes {
 
 pub(crate) const NODES_MAX: usize = 5;
 
-/// What was decided last, in the order of epochs.
+/// The last decided step of the transition, ordered by epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
-    /// The old owners answer; the new ones copy. For requests it is as if no transition were under way.
+    /// The old owners serve requests, as if there were no transition, while data streams to the new owners.
     Fill,
-    /// The old and the new owners must agree, while a last comparison runs.
+    /// Requests need a quorum of both the old and the new owners, while a final anti-entropy pass runs.
     Bridge,
-    /// The new owners answer.
+    /// The new owners serve requests.
     Closed,
-    /// The old owners answer, as before. No step follows this one, nor `Closed`.
+    /// The old owners serve requests, as before. This step and `Closed` are final.
     Cancelled,
 }
 
-/// The one write. A coordinator that gives up needs no state: it is one that does nothing more.
+/// The single write. A coordinator that times out needs no state of its own: it just takes no further action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
     Unsent,
@@ -73,15 +73,16 @@ pub(crate) enum Write {
         by: Step,
         acked: Nodes,
     },
-    /// Acknowledged, or shown by a read: from now on every read must find it.
+    /// Acknowledged, or returned by a read. Every later read must find the write.
     Known,
 }
 
-/// The read under way: the first while the write is not known, the second afterwards.
+/// The current read: the first until the write is `Known`, the second afterward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
     Unsent,
-    /// Of those who `answered`, some were `holding` the row, or got it from this read.
+    /// Of the nodes in `answered`, those in `holding` had the row, and those in `repaired` received it from
+    /// this read.
     Running {
         by: Step,
         answered: Nodes,
@@ -89,20 +90,20 @@ pub(crate) enum Read {
         repaired: Nodes,
     },
     Ended,
-    /// The second read ended without the row: what must never be.
+    /// The second read ended without the row, which violates the invariant.
     Missed,
 }
 
-/// All there is to know between two events.
+/// The complete state between two events.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct State {
     pub(crate) step: Step,
-    /// Who holds the row that was written.
+    /// The nodes that hold the written row.
     pub(crate) holding: Nodes,
     pub(crate) fenced: Nodes,
-    /// Old owners that have removed what they lost.
+    /// Old owners that have deleted the key after losing it.
     pub(crate) emptied: Nodes,
-    /// With whom each node has compared since that one was fenced.
+    /// For each node, the owners with which it has completed anti-entropy since they were fenced.
     pub(crate) compared: [Nodes; NODES_MAX],
     pub(crate) write: Write,
     pub(crate) read: Read,
@@ -119,7 +120,7 @@ pub(crate) const START: State = State {
 };
 
 impl State {
-    /// The same in sixteen bytes, no two alike: millions are kept.
+    /// Packs the state injectively into 16 bytes, since millions are kept.
     pub(crate) fn packed(&self) -> u128 {
         let [a, b, c, d, e] = self.compared.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
@@ -143,7 +144,7 @@ impl State {
     }
 }
 
-/// What may happen.
+/// An event of the model.
 #[allow(dead_code, reason = "these are only shown, when a read misses the write")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
@@ -161,23 +162,23 @@ pub(crate) enum Event {
     ShowNothing,
 }
 
-/// A rule left out.
+/// A planted bug: one rule of the protocol is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Weakening {
-    /// Owners compare before the old ones are fenced.
+    /// Owners run anti-entropy before the old owners are fenced.
     NoFences,
-    /// In Bridge a read counts the old owners only, though it asks all.
+    /// In Bridge, a read is sent to all owners but counts only the old ones.
     BridgeReadsCountOld,
-    /// In Bridge a write counts the old owners only, though it is sent to all.
+    /// In Bridge, a write is sent to all owners but counts only the old ones.
     BridgeWritesCountOld,
-    /// Write to both, read from the old owners, compare once, flip: how it is often done.
+    /// The common approach: write to both sets, read from the old owners, run anti-entropy once, then switch.
     BridgeReadsAskOld,
-    /// One old owner fewer to compare with, and not all that leave.
+    /// Anti-entropy needs one old owner fewer, and need not include all that leave.
     OneSourceLess,
-    /// New owners need not compare at all.
+    /// New owners skip anti-entropy.
     FreshNeedNotCompare,
-    /// Owners that stay need not compare, though fewer will make a majority.
+    /// Owners that stay skip anti-entropy even though the majority shrinks.
     StayingNeedNotCompare,
-    /// Owners that have removed the key go on answering coordinators that know no better.
+    /// Owners that have deleted the key keep replying to coordinators with an outdated step.
     EmptiedAnswer,
 }

@@ -1,4 +1,4 @@
-//! Claims about the agreement on time, and that no minority moves it.
+//! Tests of clock agreement, including that a minority cannot move the cluster time.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,11 +7,11 @@ use super::*;
 
 const MS: i64 = 1_000;
 const HOUR: i64 = 3_600 * 1_000 * MS;
-/// What a right clock shows when the monotonic clock is zero.
+/// The reading of a correct clock when the monotonic clock is zero.
 const EPOCH: i64 = 1_700_000_000 * 1_000 * MS;
 const DRIFT_MS: u64 = 500;
 
-/// A node under test, node 1, and what its peers' clocks are ahead of a right one.
+/// The node under test, node 1. Clocks are given as offsets from a correct clock.
 struct Bench {
     agreement: Agreement,
     now: MonoMicros,
@@ -35,7 +35,8 @@ impl Bench {
         ClockReading { wall_us: at(wall), time_us: time.map(at) }
     }
 
-    /// Peer `id`, whose wall clock is `wall` ahead and whose time, if it has one, is `time` ahead, answers within 1 ms.
+    /// Peer `id` replies within 1 ms, with its wall clock offset by `wall` and its cluster time, if any, by
+    /// `time`.
     fn hear(&mut self, id: u64, wall: i64, time: Option<i64>) {
         let asked = self.now;
         self.now.0 += 500;
@@ -48,7 +49,8 @@ impl Bench {
         self.now = self.now.plus_millis(ms);
     }
 
-    /// Judges with a wall clock that is `wall` ahead. How far the time is ahead, in microseconds, and the state.
+    /// Runs a vote with the local wall clock offset by `wall`. Returns the cluster time's offset in
+    /// microseconds, and the state.
     fn judge(&mut self, wall: i64) -> (i64, ClockState) {
         let wall_us = self.reading(wall, None).wall_us;
         let judgement = self.agreement.judge(self.now, wall_us, self.hlc, &self.members);
@@ -58,7 +60,7 @@ impl Bench {
         (time, judgement.state)
     }
 
-    /// Settles among right clocks.
+    /// Establishes a cluster time with all clocks correct.
     fn settle(&mut self) {
         for id in 2..=self.members.len() as u64 {
             self.hear(id, 0, None);
@@ -67,7 +69,7 @@ impl Bench {
     }
 }
 
-/// Within what a measurement of 1 ms may be off some seconds later.
+/// Whether the difference is within the error of a 1 ms sample that is a few seconds old.
 fn close(time: i64, expected: i64) -> bool {
     time.abs_diff(expected) <= 20_000
 }
@@ -133,7 +135,7 @@ fn a_jump_that_nobody_can_confirm_is_not_believed() {
     bench.wait(SAMPLE_AGE_MS_MAX + 10_000);
     assert_eq!(bench.judge(400 * MS), (400 * MS, ClockState::Agreed), "a small step is");
     assert_eq!(bench.judge(HOUR), (400 * MS, ClockState::Unconfirmed));
-    // Another was set by the same hand: two of three.
+    // A second clock has made the same jump, which gives two of three votes.
     bench.hear(2, HOUR, None);
     assert_eq!(bench.judge(HOUR), (HOUR, ClockState::Agreed));
 }
@@ -146,12 +148,13 @@ fn two_wrong_clocks_on_the_lesser_side_of_a_broken_network_do_not_make_a_time() 
     bench.hear(2, HOUR, Some(0));
     assert_eq!(bench.judge(HOUR), (0, ClockState::Unconfirmed));
     assert_eq!(bench.judge(-MS), (-MS, ClockState::Agreed));
-    // Nor do they on the greater one, of which only some are heard.
+    // Two wrong clocks do not move the time on the majority side either, when only some of its members have
+    // replied.
     bench.hear(3, HOUR, Some(0));
     assert_eq!(bench.judge(-MS), (-MS, ClockState::Agreed));
     let (time, state) = bench.judge(-HOUR);
     assert!(close(time, -MS) && state == ClockState::Outvoted, "{time}");
-    // Nor for a node that starts, if there is a time.
+    // Nor do they move the time of a starting node, if the peers have a cluster time.
     let mut starting = Bench::new(5);
     starting.hear(2, HOUR, Some(0));
     starting.hear(3, HOUR, Some(0));
@@ -169,7 +172,7 @@ fn two_nodes_know_which_of_their_clocks_has_jumped() {
     wrong.settle();
     let (time, state) = wrong.judge(HOUR);
     assert!(close(time, 0) && state == ClockState::Outvoted);
-    // It starts again, and cannot know by its own clocks; but the other has a time.
+    // After a restart the node cannot detect the jump from its own clocks, but its peer has a cluster time.
     let mut again = Bench::new(2);
     again.hear(2, 0, Some(0));
     let (time, state) = again.judge(HOUR);
@@ -193,7 +196,7 @@ fn two_fresh_nodes_with_different_clocks_begin_with_the_earlier_one() {
 fn of_two_clocks_at_a_start_the_earlier_counts_unless_the_node_has_stamped_after_it() {
     for stopped_ago in [0, 10_000 * MS, 100 * HOUR] {
         for (wall, other) in [(HOUR, 0), (0, HOUR), (-HOUR, 0), (0, -HOUR)] {
-            // A clock an hour back is seen through only if the node was down for less.
+            // A clock that is an hour behind is detected only if the node was down for less than an hour.
             let is_possible = stopped_ago > HOUR;
             let expected = if is_possible { wall.min(other) } else { 0 };
             let mut bench = Bench::new(2);
@@ -277,7 +280,7 @@ fn answers_to_nothing_and_slow_ones_are_not_listened_to() {
 }
 
 proptest! {
-    /// Whatever a minority of clocks shows, and whether this node is one of it or not.
+    /// Holds for any readings of the minority, whether or not it includes this node.
     #[test]
     fn no_minority_moves_the_time(
         mut right in vec(-200 * MS..=200 * MS, 2..6),

@@ -1,8 +1,9 @@
-//! Groups: what waits for the lock of one key is changed at once.
+//! Group commit of the read-modify-writes (RMWs) that wait for the same key.
 //!
-//! While an operation waits for the lock, others that change the key in the same way *join* it. When it has the lock it makes all their
-//! changes, one after the other, as one row and in one round. So a key that everybody writes costs a commit and a message for each turn,
-//! not for each command, and those that wait need not take turns.
+//! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once it holds the lock,
+//! it applies them in order and commits the result as one row in one round. A hot key therefore costs one
+//! commit and one message per event-loop iteration instead of per command, and the waiters need not acquire
+//! the lock one by one.
 
 use gyre_storage::{Extent, KeyRef, Record, UnixMillis};
 
@@ -20,17 +21,17 @@ use crate::modify::{self, Change, Modify, ModifyError, ModifyReply};
 use crate::outcome::Outcome;
 use crate::time::Now;
 
-/// So many changes a group has at most, beside the first.
+/// The maximum number of RMWs in a group, excluding the first.
 const JOINED_MAX: usize = 1_023;
-/// And so many bytes their values have.
+/// The total size of values at which a group accepts no more members.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Those that have joined an operation.
+/// The RMWs that have joined an operation.
 #[derive(Debug, Default)]
 pub(super) struct Group {
     joined: Vec<Joined>,
     bytes: usize,
-    /// What each is to hear if all goes well, the operation itself first.
+    /// Each member's reply if the commit succeeds, starting with that of the operation itself.
     replies: Vec<Result<ModifyReply, ModifyError>>,
 }
 
@@ -41,7 +42,7 @@ struct Joined {
     forwarder: Option<Forwarder>,
 }
 
-/// A read-modify-write that is made by the operation it has joined.
+/// An RMW that is executed by the operation that it joined.
 #[derive(Debug)]
 pub(crate) struct JoinedOp {
     needed: usize,
@@ -58,7 +59,7 @@ impl Operation for JoinedOp {
 }
 
 impl Coordinator {
-    /// Leads `modify` here, alone or in a group.
+    /// Executes `modify` with this node as primary, alone or in a group.
     pub(in crate::coordinator) fn lead_here(
         &mut self,
         shell: &mut dyn Shell,
@@ -93,7 +94,7 @@ impl Coordinator {
         key: KeyRef<'_>,
         (modify, levels, replicas): (&Modify<'_>, Levels, Replicas),
     ) -> bool {
-        // Two keys may have one hash.
+        // Two keys may have the same hash.
         let is_of_key = self.operations.get(first).is_some_and(|in_flight| in_flight.key.key() == key);
         let Some(AnyOperation::Modify(first)) = self.operations.operation(first).filter(|_| is_of_key) else {
             return false;
@@ -113,7 +114,7 @@ impl Group {
         self.joined.iter().filter_map(|joined| joined.forwarder)
     }
 
-    /// The places of all elements that `first` and all others look at; `None` if they need all of the key.
+    /// The IDs of all elements that `first` and the other members access; `None` if they need the whole key.
     pub(super) fn places(&self, first: &ModifyBuf) -> Option<Vec<u8>> {
         let changes = std::iter::once(first).chain(self.joined.iter().map(|joined| &joined.modify));
         let mut places = Vec::new();
@@ -123,7 +124,8 @@ impl Group {
         Some(places)
     }
 
-    /// What `first` and all others make of `record`. The reply is what the last sum is, if they add.
+    /// Applies `first` and then the other members to `record`. The reply is the last successful one, which
+    /// for increments is the final sum.
     pub(super) fn apply(
         &mut self,
         first: &ModifyBuf,
@@ -139,9 +141,9 @@ impl Group {
         Change { row, reply: last.cloned().unwrap_or(ModifyReply::Nil), crowd: None }
     }
 
-    /// The operation ends in `outcome`: tells all others, and answers how the first of them has ended.
+    /// Distributes the group's `outcome` to the joined members, and returns the outcome of the first member.
     pub(super) fn end(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
-        // Where others add, too, the sum is another one than expected.
+        // If other nodes increment concurrently, the sum differs from the expected one.
         let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
         let more = match (outcome, expected) {
             (Outcome::Modified(ModifyReply::Integer(sum)), Some(ModifyReply::Integer(expected))) => {

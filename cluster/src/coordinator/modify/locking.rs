@@ -21,8 +21,8 @@ impl ModifyOp {
         Claim::of_change(cx.env.config.node, place, Waits::All)
     }
 
-    /// Takes the key's lock, and goes on once it has it. Others may [join](super::group) it while it waits, unless that would take them
-    /// past the queue of increments.
+    /// Acquires the key's lock, then continues. Other operations may [join](super::group) this one while it
+    /// waits, unless they would bypass the queue of increments.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "a key is locked once");
         let (key_hash, claim) = (cx.key.hash64(), self.claim(cx));
@@ -42,13 +42,13 @@ impl ModifyOp {
         Action::Wait
     }
 
-    /// All earlier increments have ended.
+    /// Continues once all earlier increments have ended.
     pub(super) fn reached_front(&mut self, cx: &mut Context<'_>) -> Action {
         self.is_first = true;
         self.lock(cx)
     }
 
-    /// No other operation joins it any more.
+    /// Closes the group to new members.
     pub(super) fn stop_waiting(&self, cx: &mut Context<'_>) {
         let key_hash = cx.key.hash64();
         if let Ok(own) = cx.env.waiting.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {

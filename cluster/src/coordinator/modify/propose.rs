@@ -1,18 +1,23 @@
-//! Read-modify-writes that are serial whoever leads.
+//! The primary's side of the compare-and-set (CAS) that serializes read-modify-writes (RMWs), even if several
+//! nodes act as primary.
 //!
-//! The leader makes the row from what it holds itself, and proposes it to the other replicas. One that holds the same
-//! [accepts](crate::coordinator::accept) it. Once a majority has, the leader among them, the row is decided: whatever else is acknowledged
-//! of the key, one of them has a part in it. Only then the leader stores the row, and sends it to those that hold something else.
+//! The primary computes the row from its local record and proposes it to the other replicas. A replica with
+//! the same record [accepts](crate::coordinator::accept) it. The row is decided once a majority, including
+//! the primary, has accepted it: that majority intersects the quorum of every other acknowledged write of the
+//! key. Only then does the primary store the row and send it to the replicas that reported a conflict.
 //!
-//! - **Of three replicas one more is a majority**, whichever it is. It stores the row at once: a single round.
-//! - **Where more are needed**, with more replicas or while the ring changes, they hold the row, and store it in a second round, when a majority
-//!   holds it. If one has given it up by then, the client hears that it may have been done.
+//! - **With three replicas, any one acceptor completes the majority.** It stores the row immediately, so the
+//!   CAS takes a single round.
+//! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
+//!   two-phase commit. The acceptors prepare the row, and store it in a second round once a majority has
+//!   prepared. If an acceptor has dropped the row by then, the client learns that the outcome is unknown.
 //!
-//! So nothing was stored anywhere if too few accept it. Then the leader lets go of the key, reads it as any read does, which brings the
-//! replicas together, and tries again.
+//! If too few replicas accept, no replica has stored the row. The primary then unlocks the key, performs a
+//! normal read, whose read repair makes the replicas converge, and retries.
 //!
-//! A blind write that the leader has not seen may be older than the row. Its coordinator hears so from each of the majority
-//! ([`Message::Overtaken`]), and stamps it anew.
+//! A blind write that the primary has missed may have an older version than the row. Every replica in the
+//! majority reports that to the write's coordinator ([`Message::Overtaken`]), which resends the write with a
+//! new version.
 
 use gyre_storage::{Hlc, Record, Version};
 
@@ -24,19 +29,20 @@ use crate::modify::{ModifyReply, NewBody, NewRow};
 use crate::node::NodeId;
 use crate::ring::bit;
 
-/// Who is asked to accept a row.
+/// The replicas that are asked to accept a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Acceptors {
-    /// A mask; 0 if the leader decides alone.
+    /// A mask of replica indexes; 0 if the primary decides alone.
     places: u8,
-    /// No single one of them makes a majority with the leader.
+    /// Whether two phases are needed, because no single acceptor forms a majority with the primary.
     hold: bool,
-    /// The leader is one of the majority.
+    /// Whether the primary counts toward the majority.
     has_leader: bool,
 }
 
 impl Acceptors {
-    /// Those of `replicas` other than `own`, the leader. `None`: too few owners are alive, or `levels` ask for less than a majority.
+    /// The acceptors among `replicas` for the primary `own`. Returns `None` if too few owners are alive, or
+    /// if `levels` require less than a majority.
     pub(super) fn of(replicas: &Replicas, own: NodeId, levels: Levels) -> Option<Acceptors> {
         if levels.read.min(levels.write) < Consistency::Quorum {
             return None;
@@ -59,7 +65,8 @@ impl Acceptors {
         }
     }
 
-    /// Those of `replicas` other than `own`, a leader that has no vote. `None` if they are no majority.
+    /// The acceptors among `replicas` for a primary `own` that has no vote. Returns `None` if they are not a
+    /// majority.
     pub(super) fn without(replicas: &Replicas, own: NodeId) -> Option<Acceptors> {
         let places = replicas.live_owners() & !replicas.index_of(own).map_or(0, bit);
         let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(places);
@@ -72,52 +79,53 @@ impl Acceptors {
         (places != 0 && !self.hold).then_some(Acceptors { places, ..self })
     }
 
-    /// Whether the leader decides alone.
+    /// Whether the primary decides alone.
     pub(super) fn is_nobody(self) -> bool {
         self.places == 0
     }
 }
 
-/// A row that is proposed, or decided and not yet known to be everywhere.
+/// A row that is proposed, or decided but not yet acknowledged by all replicas.
 #[derive(Debug)]
 pub(super) struct Proposal {
     row: NewRow,
     version: Version,
     pub(super) reply: ModifyReply,
-    /// The places that were asked, and those of them that hold something else.
+    /// Masks of the replicas that were asked to accept, and of those that reported a conflict.
     asked: u8,
     apart: u8,
-    /// Those of them at which a transaction on the key is in doubt.
+    /// The mask of the replicas on which a transaction on the key is in doubt.
     blocked: u8,
-    /// The place of the leader, as a mask, if it has a vote.
+    /// The primary's bit in these masks; 0 if it has no vote.
     leader: u8,
-    /// The places of those that hold it, and what they call it.
+    /// The index of each replica that has prepared the row, and that replica's ID for it.
     held: Vec<(usize, RequestId)>,
-    /// The majority: who has stored it after having accepted it.
+    /// Tracks the majority of replicas that have accepted and stored the row.
     accepted: Quorum,
-    /// Whether it is held until it is decided.
+    /// Whether acceptors only prepare the row until it is decided.
     holds: bool,
     is_decided: bool,
-    /// One that was asked to store it at once will not answer.
+    /// Whether an acceptor may have stored the row without acknowledging it.
     is_in_doubt: bool,
 }
 
-/// Where a proposal stands.
+/// The state of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Open,
-    /// Whoever waits may be answered.
+    /// The row is decided and the write level is met, so the reply can be sent.
     Done,
-    /// Nobody has stored it, nor will.
+    /// No replica has stored the row, and none will.
     Refused,
-    /// The same, and no retry can succeed until a transaction on the key is decided.
+    /// Like `Refused`, and no retry can succeed until a transaction on the key is decided.
     Blocked,
-    /// Somebody may have it, or too few.
+    /// The outcome is unknown: the row may be stored, but too few replicas have acknowledged it.
     InDoubt,
 }
 
 impl Proposal {
-    /// Proposes `row`, made from `record`, to the `acceptors`. It is for a change that was asked for at `asked_at`.
+    /// Proposes `row`, computed from `record`, to the `acceptors`. `asked_at` is the time at which the RMW
+    /// was requested.
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,
@@ -160,7 +168,7 @@ impl Proposal {
         proposal
     }
 
-    /// Takes in what `write` has taken in before.
+    /// Handles a response that `write` has already processed.
     pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
         let place = write.replicas.index_of(response.from).filter(|_| write.is_answered_by(response));
         let Some(index) = place.filter(|&index| self.asked & bit(index) != 0) else { return };
@@ -200,7 +208,8 @@ impl Proposal {
         self.held.iter().fold(0, |mask, (index, _)| mask | bit(*index))
     }
 
-    /// The row is stored here, by those who hold it, and by those who hold something else or were not asked.
+    /// Commits the row: stores it locally, on the prepared acceptors, and on the replicas that reported a
+    /// conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
         write.required = write.replicas.index_of(cx.env.config.node);
@@ -213,7 +222,8 @@ impl Proposal {
         write.send_to(cx, &self.row.row(cx.key, self.version), !self.asked | self.apart);
     }
 
-    /// Tells those that hold the row what has become of it. What is not decided when all is over is dropped.
+    /// Sends the decision to the prepared acceptors. A row that is still undecided when the attempt ends is
+    /// aborted.
     pub(super) fn settle(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
         for (index, held) in std::mem::take(&mut self.held) {
             let (request, is_decided) = (write.request(cx), self.is_decided);

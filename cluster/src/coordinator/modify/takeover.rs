@@ -1,4 +1,5 @@
-//! Changes that another node was asked for before, or has taken over from this one: see `lead`.
+//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `lead` for
+//! the protocol.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use crate::message::Message;
 use crate::outcome::Failure;
 
 impl ModifyOp {
-    /// Whoever was asked first has the row accepted by nobody from now on. What has been accepted shows when the key is read: the
-    /// messages of a link keep their order.
+    /// Fences the previous primary, so that no replica accepts its row from now on. Links deliver messages in
+    /// order, so the read that follows sees any row that was accepted earlier.
     pub(super) fn take_over(&self, cx: &mut Context<'_>) {
         let Some(Failover { asked_at, .. }) = self.taken_over.filter(|_| self.seen.is_none()) else { return };
         let key_hash = cx.key.hash64();
@@ -42,7 +43,8 @@ impl ModifyOp {
         acceptors.except(former?).filter(|_| self.replicas.len() == 3)
     }
 
-    /// Ends it, if `record` may have the very change already, or another replica leads it.
+    /// Ends the operation if `record` may already contain this RMW, or if the RMW has failed over to another
+    /// replica.
     pub(super) fn elsewhere(&self, cx: &Context<'_>, record: &Record) -> Option<Action> {
         if self.taken_over.is_some_and(|failover| record.newest_version().hlc > failover.asked_at) {
             return Some(Action::time_out(self.write_quorum().needed(), 0));
@@ -51,20 +53,21 @@ impl ModifyOp {
         is_led_elsewhere.then(|| Action::fail(Failure::NobodyLeads))
     }
 
-    /// Who has forwarded it, or one that is made with it.
+    /// The nodes that forwarded this RMW or another member of its group.
     pub(super) fn forwarders(&self) -> impl Iterator<Item = Forwarder> {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
-    /// When it was forwarded here, if no other node was asked before, and one may be later.
+    /// When the RMW was forwarded to this node, if this is its first attempt and it may still fail over.
     pub(super) fn asked_first_at(&self) -> Option<Hlc> {
         let forwarders =
             self.forwarders().filter(|_| self.taken_over.is_none() && self.modify.may_fail_over());
         forwarders.map(|forwarder| forwarder.asked_at).min()
     }
 
-    /// Whether another replica leads it meanwhile. Where nobody is asked to accept the row nobody would say so. Then it is taken for granted
-    /// before whoever has forwarded it [gives this node up](super::CoordinatorConfig::stall_timeout).
+    /// Whether the RMW has failed over to another replica. Without a compare-and-set no acceptor would report
+    /// that, so failover is assumed before the forwarder's [stall
+    /// timeout](super::CoordinatorConfig::stall_timeout) can expire.
     pub(super) fn is_taken_over(&self, cx: &Context<'_>) -> bool {
         let Some(asked_at) = self.asked_first_at() else { return false };
         let may_be_taken_over = self.levels.read.min(self.levels.write) >= Consistency::Quorum;

@@ -1,8 +1,9 @@
-//! Large records that differ are compared a few times more before they are fetched.
+//! Digest retries: large records that differ are compared a few more times before they are fetched.
 //!
-//! While a large collection is being changed its replicas nearly always differ for a moment, and each read would fetch all of it. What they
-//! differ in is under way, though it may be held up by a disk. So it is waited for as long as anything changes. If nothing does the records
-//! really differ.
+//! The replicas of a large collection under frequent writes almost always differ briefly, so every read would
+//! fetch the whole collection. The missing rows are in flight, though a disk may delay them. The read
+//! therefore waits as long as the digests keep changing. If they stop changing, the records have really
+//! diverged.
 
 use std::time::Duration;
 
@@ -13,23 +14,24 @@ use crate::coordinator::context::Context;
 use crate::coordinator::timers::POLL_EVERY;
 use crate::time::MonoMicros;
 
-/// They are compared for so long at most, and so often without a pause.
+/// The time limit for digest retries, and the number of retries without a pause.
 const COMPARED_FOR: Duration = Duration::from_secs(1);
 const COMPARED_AT_ONCE: u8 = 8;
 
-/// How far that has come.
+/// The state of the digest retries.
 #[derive(Debug, Default)]
 pub(super) struct Comparing {
-    /// How often it was done.
+    /// The number of retries so far.
     times: u8,
-    /// A pause is over.
+    /// Whether a pause has ended.
     pub(super) is_due: bool,
-    /// When the pause began, and what the replicas held then.
+    /// When the pause began, and the fingerprint of the replies at that time.
     held: Option<(MonoMicros, u64)>,
 }
 
 impl ReadRound {
-    /// Whether the records are to be compared once more instead of fetched. Asks all replicas anew when it is time for that.
+    /// Whether to compare digests again instead of fetching the records. Sends new requests to all replicas
+    /// when a retry is due.
     pub(super) fn compare_again(&mut self, cx: &mut Context<'_>) -> bool {
         let large = cx.env.config.large_bytes;
         let is_large = |answer: &ReplicaAnswer| answer.record().is_some_and(|own| own.bytes() > large);
@@ -59,8 +61,9 @@ impl ReadRound {
         true
     }
 
-    /// Whether a part of the key was read, and some have further elements where others have none. Only all of it tells who is right, and no
-    /// repair of the part brings them together.
+    /// Whether the read is of a projection and the replicas disagree on which kinds of elements exist outside
+    /// it. Only the whole key can resolve that, and repairing the projection does not make the replicas
+    /// converge.
     pub(super) fn differ_beyond_part(&self) -> bool {
         let mut others = self.answers.iter().enumerate().filter_map(|(index, answer)| {
             let is_guest = || self.replicas.is_stand_in(index) || self.replicas.is_beyond(index);
@@ -70,7 +73,7 @@ impl ReadRound {
         others.next().is_some_and(|first| others.any(|other| other != first))
     }
 
-    /// A number for what the replicas have answered.
+    /// A fingerprint of all replies.
     fn held(&self) -> u64 {
         let digest = |answer: &ReplicaAnswer| match answer {
             ReplicaAnswer::Record(record) => record.digest(),

@@ -1,4 +1,4 @@
-//! Questions for the shells of other nodes.
+//! RPCs to the shells of other nodes.
 
 use super::{Bench, Tag};
 use crate::message::{Message, Reason};

@@ -9,7 +9,7 @@ use crate::outcome::{Failure, Outcome};
 
 use gyre_storage::{Record, UnixMillis, Version, View};
 
-/// The actor of the benches' own cells.
+/// The actor of the test node's own cells.
 const ACTOR: u64 = 11;
 
 fn add_at(bench: &mut Bench, delta: i64, level: Consistency) -> Tag {
@@ -33,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// Nodes 2 and 3 hold `elsewhere`, and serve until `tag` has ended.
+    /// Nodes 2 and 3 serve requests from the record `elsewhere` until `tag` has ended.
     fn serve_all(&mut self, tag: Tag, elsewhere: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
@@ -169,7 +169,7 @@ fn a_new_actor_leaves_the_cell_of_the_old_one_alone() {
     let tag = add(&mut bench, 2);
     let row = bench.proposed();
     assert_eq!(bench.serve_all(tag, &before), integer(32));
-    // A replica that had increments of the old actor which this node lost counts them, too.
+    // A replica that has increments of the old actor that this node lost still counts them.
     let richer = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(richer.merge(&before).view(WALL), Some(View::Integer(33)));
 }
@@ -227,7 +227,7 @@ fn a_node_that_may_lack_its_own_cell_asks_a_quorum_of_the_others() {
         let mut bench = Bench::new();
         bench.shell.record = None;
         let tag = add_at(&mut bench, 2, level);
-        // Once for its own cell, once as a replica that is asked.
+        // The node reads once for its own cell, and once as a replica in the quorum read.
         for _ in 0..2 {
             for ticket in std::mem::take(&mut bench.shell.disk_reads) {
                 bench.core.local_record(&mut bench.shell, bench.now, ticket, None);

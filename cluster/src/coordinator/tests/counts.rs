@@ -1,4 +1,4 @@
-//! Counts: every slot is counted by one replica, once.
+//! Key counts: exactly one replica counts each slot.
 
 use gyre_storage::{KeyCount, SLOTS, SlotSet};
 
@@ -17,14 +17,14 @@ fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
 }
 
-/// This node counts what it was asked for: a key a slot.
+/// This node counts the requested slots, with one key per slot.
 fn count_here(bench: &mut Bench) -> SlotSet {
     let (ticket, slots) = bench.shell.counts.remove(0);
     bench.core.counted(&mut bench.shell, bench.now, ticket, Some(keys(slots.len() as u64)));
     slots
 }
 
-/// `node` counts what it was asked for.
+/// `node` counts the requested slots.
 fn count_at(bench: &mut Bench, node: u64) -> SlotSet {
     let mut counted = SlotSet::default();
     bench.answer(node, |message, request| {
@@ -53,7 +53,7 @@ fn every_slot_is_counted_by_one_replica_also_when_one_cannot() {
     bench.down(3);
     while let Some(node) = (2..=6).find(|&node| !bench.requests(node).is_empty()) {
         if node == 3 {
-            // What it was asked for before it was lost is never answered.
+            // Requests sent before the node went down are never answered.
             bench
                 .shell
                 .sent

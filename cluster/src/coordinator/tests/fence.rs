@@ -1,8 +1,9 @@
-//! Fences against requests by an earlier plan of the ring, and what peers are told of it.
+//! Epoch fencing and the announcement of epochs to peers.
 
 use super::*;
 
-/// Node 1, the first of three replicas, by the plan of epoch 1; then a fourth node takes its place for every key.
+/// Node 1 as the first of three replicas in epoch 1, and a next ring in which a fourth node replaces it for
+/// every key.
 fn bench() -> (Bench, Arc<Ring>) {
     let mut bench = Bench::new();
     bench.core.begin_at(1);
@@ -10,7 +11,7 @@ fn bench() -> (Bench, Arc<Ring>) {
     (bench, Arc::new(Ring::build(&others, 3)))
 }
 
-/// What `node` was told last.
+/// The last epoch announced to `node`.
 fn told(bench: &Bench, node: u64) -> Option<u64> {
     let told = bench.requests(node).into_iter().filter_map(|(_, message)| match message {
         Message::Routed { epoch } => Some(epoch),
@@ -74,7 +75,7 @@ fn a_peer_that_has_not_heard_of_a_new_ring_is_led_by_the_former_one_until_a_fenc
     assert!(bench.responses().is_empty(), "it is done here");
     assert!(!bench.shell.locks.is_empty());
     bench.wait(2_000);
-    // A peer that knows the new ring never asks this node, and others cannot any more.
+    // A peer that knows the new ring never contacts this node, and the fence rejects all others.
     hear(&mut bench, 2);
     bench.wait(1);
     assert!(bench.core.fence(2, false));

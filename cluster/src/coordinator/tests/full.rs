@@ -1,4 +1,5 @@
-//! Nodes whose stores take nothing: full disks, which still answer, and failed ones, which do not.
+//! Nodes whose stores accept no writes. A node with a full disk still serves reads; a node with a failed
+//! store does not.
 
 use gyre_storage::{KeyRef, Record, SlotSet};
 
@@ -29,7 +30,8 @@ fn a_full_node_gets_no_rows_and_somebody_keeps_a_hint_for_it() {
     bench.commit(true);
     bench.serve(other.0, &Record::ABSENT);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
-    // It has not seen that: others are read. But what is deleted makes room there.
+    // The full node has missed that write, so reads use other replicas. It still receives deletions, which
+    // free space.
     bench.read(QUORUM);
     assert!(bench.requests(owner.0).is_empty() && bench.requests(other.0).len() == 1);
     let (tag, name) = (bench.tag(), bench.key.clone());
@@ -59,7 +61,7 @@ fn where_too_few_replicas_have_room_values_are_refused_and_reads_and_deletions_g
         assert!(bench.shell.sent.is_empty());
         let append = bench.modify(&Modify::Append { value: b"v", bytes_max: 100 }, LEVELS);
         if is_here {
-            // Its leader, which has room, says the same.
+            // The primary, which has free space, returns the same error.
             let reason = Reason::DiskFull { needed: 2, taking: 1 };
             bench.answer(3, |_, request| Message::Failed { request, reason });
         }

@@ -1,4 +1,4 @@
-//! What waits for the lock of one key is changed at once.
+//! Group commit of the read-modify-writes that wait for one key's lock.
 
 use gyre_collections::{Answer, Refusal};
 use gyre_storage::Record;
@@ -24,7 +24,7 @@ fn answers(answer: Result<Answer, Refusal>) -> Outcome {
     Outcome::Modified(ModifyReply::Answers(vec![answer]))
 }
 
-/// The lock goes to whoever is next.
+/// Grants the lock to the next waiter.
 fn hand_on(bench: &mut Bench) {
     let (op, hash) = bench.shell.handed_on.remove(0);
     bench.core.locked(&mut bench.shell, bench.now, op, hash);
@@ -84,7 +84,7 @@ fn only_what_is_alike_and_of_one_level_is_changed_at_once() {
     add(&mut bench, 1);
     add(&mut bench, 1);
     bench.modify(&Modify::Delete, (QUORUM, QUORUM));
-    // It does not join across the deletion.
+    // This increment must not join a group that precedes the deletion.
     add(&mut bench, 1);
     bench.modify(&Modify::Add { delta: 1 }, (QUORUM, Consistency::All));
     let waiting = bench.shell.locks.values_mut().flat_map(|key| std::iter::from_fn(|| key.pass_on())).count();

@@ -1,9 +1,10 @@
-//! Replicas that are back and may lack rows: whose word counts in a read.
+//! Stale replicas and their hint holders: which replies count toward a read quorum.
 
 use super::*;
 use crate::gossip::KeptFor;
 
-/// Node 1 is the first of three replicas; then the two others, and the two nodes that may have stood in for them.
+/// A bench in which node 1 is the first of three replicas, followed by the other two replicas and their two
+/// possible fallbacks.
 fn bench() -> (Bench, [u64; 2], [u64; 2]) {
     let bench = Bench::with(5, |replicas| replicas[0] == NodeId(1));
     let others = [bench.replicas[1].0, bench.replicas[2].0];
@@ -43,7 +44,7 @@ fn replicas_that_are_back_count_together_with_who_keeps_their_rows() {
     let newest = value(7, b"kept");
     bench.serve(keeper, &newest);
     bench.serve(keeper, &newest);
-    // Two replicas have it before it is shown; nobody else is given it.
+    // Two replicas store the row before the read returns it. No other node is repaired.
     bench.commit(true);
     bench.serve(stale[0], &Record::ABSENT);
     assert_eq!(bench.outcome(tag), Outcome::Record(newest));

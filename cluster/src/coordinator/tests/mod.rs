@@ -1,4 +1,5 @@
-//! The coordinator against a scripted shell: what it sends, when it answers.
+//! Unit tests of the coordinator against a scripted shell, which check the messages that it sends and when it
+//! replies.
 
 mod asks;
 mod counters;
@@ -46,9 +47,9 @@ const QUORUM: Consistency = Consistency::Quorum;
 const ONE: Consistency = Consistency::One;
 const ALL: Consistency = Consistency::All;
 const LINK: LinkId = LinkId(77);
-/// A peer's request.
+/// The ID of a peer's request.
 const FORWARDED: RequestId = RequestId(5);
-/// When the peer was asked for it.
+/// The request timestamp of a forwarded read-modify-write (RMW).
 const ASKED_AT: Hlc = Hlc(1_000_000 << 16);
 const WALL: UnixMillis = UnixMillis(1_000_000);
 
@@ -60,37 +61,37 @@ struct Sent {
     is_answered: bool,
 }
 
-/// Remembers what it was asked and answers as it was told.
+/// A mock shell that records calls and returns scripted results.
 #[derive(Default)]
 struct Script {
     sent: Vec<Sent>,
     responses: Vec<Vec<u8>>,
     applies: Vec<(Ticket, Record)>,
-    /// Changes of the transaction log that are in the batch, and the log on disk.
+    /// The transaction log updates in the current batch, and the log on disk.
     logging: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
     log: BTreeMap<Vec<u8>, Vec<u8>>,
     is_incomplete: bool,
-    /// Hints kept here: target, clock missed.
+    /// Hints stored locally: the target and the version that it missed.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
     horizons: Vec<(Ticket, Databases, Version)>,
     scans: Vec<(Ticket, ScanRange)>,
     counts: Vec<(Ticket, SlotSet)>,
-    /// What this node holds; without it reads go to the disk.
+    /// The local record in memory; if `None`, reads go to disk.
     record: Option<Record>,
-    /// The newest string that this node may hold of any key.
+    /// An upper bound on the timestamp of any local string.
     newest: Hlc,
-    /// The newest change of any key that has begun here.
+    /// The timestamp of the newest RMW that has started on this node, on any key.
     changing: Hlc,
-    /// The newest change of any key that is in doubt.
+    /// The timestamp of the newest in-doubt RMW, on any key.
     doubtful: Hlc,
-    /// Until when the changes were asked for that another node has taken over.
+    /// RMWs requested up to this time have failed over to another node.
     taken_over: Hlc,
-    /// The same without its long string.
+    /// The local record without the value of its large string.
     versions: Option<Record>,
     disk_reads: Vec<Ticket>,
     full_queues: HashSet<NodeId>,
-    /// Peers whose links stand still, and since when.
+    /// Peers whose links have stalled, and since when.
     stalled: HashMap<NodeId, MonoMicros>,
     is_poisoned: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
@@ -216,7 +217,7 @@ impl Shell for Script {
     }
 }
 
-/// A coordinator on node 1 of a cluster with three replicas a key, all peers alive.
+/// A coordinator on node 1 of a cluster with three replicas per key and all peers alive.
 struct Bench {
     core: Coordinator,
     shell: Script,
@@ -233,7 +234,7 @@ impl Bench {
         Bench::with(3, |replicas| replicas[0] == NodeId(1))
     }
 
-    /// `nodes` nodes, and a key whose preference list is as wanted.
+    /// `nodes` nodes, and a key whose preference list satisfies `is_wanted`.
     fn with(nodes: u64, is_wanted: impl Fn(&[NodeId]) -> bool) -> Bench {
         let member = |id| RingMember::new(NodeId(id), 16);
         let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
@@ -248,7 +249,7 @@ impl Bench {
         let mut shell = Script { record: Some(Record::ABSENT), ..Script::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL };
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
-        // All of that was long ago.
+        // Pretend that the peers connected long ago.
         core.env.peers.keepers = Keepers::default();
         core.env.peers.settled_at = Some(MonoMicros(0));
         Bench { core, shell, now, clock, key, replicas, tags: 0 }
@@ -280,12 +281,13 @@ impl Bench {
         tag
     }
 
-    /// Peer `node` has this node do a read-modify-write, by its request [`FORWARDED`].
+    /// The peer `node` forwards an RMW to this node, with the request ID [`FORWARDED`].
     fn forward_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>) {
         self.hand_from(node, modify, levels, false);
     }
 
-    /// The same, after node 3, which was asked at [`ASKED_AT`], has fallen silent if it `is_taken_over`.
+    /// Like `forward_from`. If `is_taken_over`, the RMW is a failover from node 3, which received it at
+    /// [`ASKED_AT`] and became unresponsive.
     fn hand_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>, is_taken_over: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, asked_at, levels) = (FORWARDED, ASKED_AT, levels.into());
@@ -294,14 +296,14 @@ impl Bench {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// What `node` was sent and has not answered, oldest first, with its place.
+    /// The unanswered requests to `node`, oldest first, each with its index in `sent`.
     fn requests(&self, node: u64) -> Vec<(usize, Message<'_>)> {
         let open = |sent: &&Sent| sent.to == NodeId(node) && !sent.is_answered;
         let sent = self.shell.sent.iter().enumerate().filter(|(_, sent)| open(sent));
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
 
-    /// Answers the oldest open request to `node`.
+    /// Replies to the oldest unanswered request to `node`.
     fn answer(&mut self, node: u64, answer: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
         let (at, message) = requests.first().expect("a request is open");
@@ -328,7 +330,7 @@ impl Bench {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// `node`, holding `record`, does what the oldest open request asks.
+    /// `node` serves its oldest unanswered request from `record`.
     fn serve(&mut self, node: u64, record: &Record) {
         let record = record.clone();
         self.answer(node, |message, request| match message {
@@ -391,7 +393,7 @@ impl Bench {
         self.core.peer_down(&mut self.shell, self.now, NodeId(node));
     }
 
-    /// The outcome of `tag`, which must have come exactly once.
+    /// The outcome of `tag`, which must have been reported exactly once.
     fn outcome(&self, tag: Tag) -> Outcome {
         let mut outcomes = self.shell.finished.iter().filter(|(finished, _)| *finished == tag);
         let (_, outcome) = outcomes.next().unwrap_or_else(|| panic!("{tag:?} has not ended"));
@@ -416,7 +418,7 @@ fn unavailable(needed: usize, alive: usize) -> Outcome {
     Outcome::Failed(Failure::Unavailable { needed, alive })
 }
 
-/// A version long before what the benches stamp.
+/// A version much older than any that the bench assigns.
 fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(hlc), node: 9 }
 }

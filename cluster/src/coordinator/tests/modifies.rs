@@ -1,4 +1,4 @@
-//! Read-modify-writes: forwarded, locked, read, applied, written.
+//! Read-modify-writes: forwarding, locking, reading and compare-and-set.
 
 use super::{Bench, FORWARDED, QUORUM, timeout, unavailable, value};
 use crate::level::Quorums;
@@ -35,7 +35,7 @@ fn a_row_is_stored_here_once_another_replica_has_accepted_it() {
     bench.commit(true);
     assert_eq!(bench.outcome(tag), Outcome::Modified(ModifyReply::Done));
     assert!(bench.shell.locks.is_empty());
-    // Who holds something else gets the row all the same.
+    // A replica that reports a conflict still receives the row.
     bench.serve(3, &value(1, b"other"));
     assert!(matches!(bench.requests(3)[..], [(_, Message::Apply { .. })]));
 }
@@ -87,7 +87,7 @@ fn the_written_version_is_after_the_one_read_even_if_that_lies_in_the_future() {
     let future = value((super::WALL.0 + 3_600_000) << 16, b"future");
     bench.shell.record = Some(future.clone());
     bench.modify(&APPEND, LEVELS);
-    // This node's clock does not follow: the key is read first.
+    // This node's clock is behind the stored version, so the key is read first.
     let asked = bench.shell.sent[0].to.0;
     bench.serve(asked, &future);
     bench.serve(asked, &future);
@@ -149,7 +149,7 @@ fn a_long_string_is_read_only_to_be_sent_to_who_lacks_it() {
         ));
         bench.serve(peer, &value(3, b"old"));
     }
-    // They lack it.
+    // The peers lack the string.
     let peer = if bench.requests(2).is_empty() { 3 } else { 2 };
     bench.serve(peer, &value(3, b"old"));
     bench.serve(peer, &value(3, b"old"));

@@ -1,4 +1,4 @@
-//! Reads: digests, repair before the reply, the doubling of a slow replica.
+//! Reads: digests, blocking read repair and hedged requests.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn a_newer_row_elsewhere_is_stored_here_before_the_answer() {
     assert_eq!(bench.shell.applies[0].1, value(2, b"new"));
     bench.commit(true);
     assert_eq!(bench.outcome(tag), Outcome::Record(value(2, b"new")));
-    // The third was not asked, and is told without anybody waiting.
+    // The third replica was not contacted, and is repaired in the background.
     let third = if other == 2 { 3 } else { 2 };
     let requests = bench.requests(third);
     assert!(matches!(requests[0].1, Message::Repair { request: RequestId::NONE, .. }));
@@ -63,14 +63,14 @@ fn large_records_are_compared_for_a_while_before_they_are_fetched() {
         let tag = bench.read(QUORUM);
         let other = bench.shell.sent[0].to.0;
         bench.serve(other, &new);
-        // A few times at once, and then after a pause.
+        // A few retries are immediate; later ones follow a pause.
         while !bench.requests(2).is_empty() {
             assert!(matches!(bench.requests(2)[0].1, Message::Digest { .. }));
             bench.serve(2, &new);
         }
         assert!(bench.is_open(tag));
         if arrives {
-            // The row has been under way to this node.
+            // The row was in flight to this node and has now arrived.
             bench.shell.record = Some(new.clone());
             bench.wait(11);
         } else {
@@ -92,7 +92,7 @@ fn a_large_collection_is_sent_only_to_who_wants_all_of_it() {
     let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
     let row = Row { key, cell: Cell::Patch, version: version(1), expiry: None, body: Body::Value(&patch) };
     let large = Record::of_row(&row);
-    // Another node asks this one.
+    // Another node reads from this one.
     let (whole, ready) = (Extent::Whole, Extent::Ready);
     for (held, extent, is_sent) in
         [(large.clone(), whole, true), (large, ready, false), (value(1, &[0; 99_999]), ready, true)]
@@ -297,7 +297,7 @@ fn a_replica_that_falls_silent_does_not_make_every_read_wait_longer_for_it() {
         bench.serve(silent, &value(1, b"v"));
         assert_eq!(bench.outcome(tag), Outcome::Record(value(1, b"v")));
     }
-    // From here on the other is always asked in its stead, and as soon as before.
+    // From here on, every read is hedged to the other replica, and the delay does not grow.
     for _ in 0..1_000 {
         let tag = bench.read(QUORUM);
         bench.wait(3);

@@ -28,7 +28,7 @@ fn prepared() -> Bench {
 }
 
 impl Bench {
-    /// A new process on the same disk.
+    /// Restarts the node on the same disk.
     fn restarted(self) -> Bench {
         let mut bench = Bench::new();
         bench.core.env.config.transactions =
@@ -38,7 +38,7 @@ impl Bench {
         bench
     }
 
-    /// This node and node 3, which has `accepted` a vote or none, decide.
+    /// This node and node 3, which reports the vote `accepted`, reach `decision`.
     #[track_caller]
     fn decide_with_third(&mut self, accepted: Option<Vote>, decision: Decision) {
         self.commit(true);
@@ -53,7 +53,7 @@ impl Bench {
         self.shell.record != Some(Record::ABSENT)
     }
 
-    /// Node 3 reads the bench's key at `level`. Returns the replies that it has so far.
+    /// Node 3 reads the bench's key at `level`. Returns the replies sent so far.
     fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();
         let name = self.key.clone();

@@ -1,4 +1,4 @@
-//! Scans: pages of ring positions, merged over replicas.
+//! Scans, whose pages of ring positions are merged across replicas, and flushes.
 
 use super::{Bench, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::PREFIX_END;
@@ -110,7 +110,7 @@ fn a_scan_walks_every_range_and_asks_its_replicas() {
             Message::Scanned { request, page: KeysPage::default() }
         });
     }
-    // It gives up on empty pages after a while and says where to go on.
+    // The scan stops after a limited number of empty pages and returns a cursor.
     let Outcome::Scanned { next, .. } = bench.outcome(tag) else { panic!("not a scan") };
     assert_eq!(next.unwrap_or(PREFIX_END), covered);
     assert!(pages > 1);
@@ -121,7 +121,7 @@ fn every_page_has_its_own_deadline() {
     let mut bench = Bench::with(6, |_| true);
     let tag = start(&mut bench, 10, ONE);
     bench.wait(9_000);
-    // The ranges before the first one that this node has no part in.
+    // Serve the local ranges, up to the first range that this node does not replicate.
     while !bench.shell.scans.is_empty() {
         scanned_here(&mut bench, Some(KeysPage::default()));
     }
@@ -154,7 +154,8 @@ fn a_flush_is_after_every_clock_and_on_enough_members() {
     let (ticket, databases, horizon) = bench.shell.horizons[0];
     assert_eq!(databases, FLUSHED);
     assert!(horizon.hlc > ahead);
-    // Of five members with three replicas a key, four must have it for any two replicas of three to have it.
+    // With five members and three replicas per key, four must store the flush version to cover two replicas
+    // of every key.
     bench.core.applied(&mut bench.shell, bench.now, ticket, Ok(()));
     for node in [2, 3] {
         bench.answer(node, |_, request| Message::HorizonSet { request });
@@ -198,7 +199,7 @@ fn a_member_that_is_stuck_does_not_stop_a_flush() {
     bench.answer(2, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
     bench.wait(2_000);
     let (ticket, ..) = bench.shell.horizons[0];
-    // A disk may take longer than a clock.
+    // Storing the flush version has a longer timeout than reading a clock.
     bench.wait(9_000);
     assert!(bench.is_open(tag));
     bench.core.applied(&mut bench.shell, bench.now, ticket, Ok(()));
@@ -206,7 +207,7 @@ fn a_member_that_is_stuck_does_not_stop_a_flush() {
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
 }
 
-/// Three replicas of five: what two of them stamped and keep, no other clock need have seen.
+/// With three replicas per key on five nodes, two nodes may hold a version that no other clock has observed.
 #[test]
 fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
     let mut bench = Bench::with(5, |_| true);

@@ -1,4 +1,4 @@
-//! What a node answers as a replica of somebody else's operation.
+//! A node's replies as a replica in another coordinator's operation.
 
 use super::{Bench, LINK, WALL, value};
 use crate::coordinator::scan::PREFIX_END;
@@ -126,7 +126,7 @@ fn answers_to_nothing_are_ignored() {
     assert!(bench.responses().is_empty() && bench.shell.finished.is_empty());
 }
 
-/// Peer 2 proposes a row that was made from `record`.
+/// Peer 2 proposes a row computed from `record`.
 fn propose(bench: &mut Bench, record: &Record, holds: bool) {
     let name = bench.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL.0 << 16) };
@@ -150,11 +150,11 @@ fn a_replica_accepts_a_row_if_it_holds_what_that_was_made_from() {
     assert_eq!((bench.responses().len(), bench.shell.locks.len()), (1, 1), "it is not stored yet");
     bench.commit(true);
     assert_eq!(bench.responses(), [APART, APPLIED]);
-    // The message has come twice.
+    // A duplicate message.
     propose(&mut bench, &value(1, b"old"), false);
     assert_eq!(bench.responses(), [APART, APPLIED, APPLIED]);
     assert!(bench.shell.locks.is_empty());
-    // Something newer was given up, and may come back.
+    // A newer read-modify-write is in doubt, and its row may still appear.
     bench.shell.doubtful = Hlc(u64::MAX);
     let (there, name) = (bench.shell.record.clone().unwrap(), bench.key.clone().into_bytes());
     let other = Row { key: KeyRef::new(0, &name), ..row((WALL.0 << 16) + 1) };
@@ -185,14 +185,14 @@ fn a_row_that_is_held_is_stored_when_it_is_decided() {
         receive(&mut bench, Message::Settle { request: REQUEST, held, is_decided });
         assert_eq!(bench.shell.applies.len(), usize::from(is_decided));
         if is_decided {
-            // It comes once more while the row is being stored.
+            // A duplicate decision arrives while the row is being stored.
             receive(&mut bench, Message::Settle { request: REQUEST, held, is_decided });
             assert_eq!((bench.responses().len(), bench.shell.applies.len()), (1, 1));
         }
         bench.commit(true);
         assert_eq!(bench.responses()[1..].first(), is_decided.then_some(&APPLIED));
         assert!(bench.shell.locks.is_empty());
-        // It comes once more, or too late.
+        // A duplicate or late decision arrives.
         receive(&mut bench, Message::Settle { request: REQUEST, held, is_decided: true });
         let refused = Message::Failed { request: REQUEST, reason: Reason::NotReplica };
         assert_eq!(bench.responses().last(), Some(&refused));
@@ -204,7 +204,7 @@ fn nobody_waits_in_a_circle() {
     for (is_first, others) in [(true, 0), (false, 1)] {
         let mut bench =
             Bench::with(3, |replicas| (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3));
-        // This node leads a change itself, since it takes others for dead.
+        // This node acts as primary itself, because the other nodes are presumed dead.
         bench.forward_from(2, Modify::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         propose(&mut bench, &Record::ABSENT, false);
         let refused = bench.responses().iter().filter(|response| **response == APART).count();

@@ -1,4 +1,4 @@
-//! VC.SET and VC.DEL on their primary: what it reads, what it writes, and what it goes on from.
+//! VC.SET and VC.DEL on their primary: the records that it reads and merges, and the rows that it writes.
 
 use super::{Bench, QUORUM, WALL, unavailable, value, version};
 use crate::coordinator::Tag;
@@ -10,7 +10,7 @@ use crate::outcome::Outcome;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{Body, Cell, KeyRef, Record, Row, Version, View};
 
-/// The actor of the benches' own cells.
+/// The actor of the test node's own cells.
 const ACTOR: u64 = 11;
 
 fn put(bench: &mut Bench, context: &CausalContext, value: &[u8]) -> Tag {
@@ -19,7 +19,7 @@ fn put(bench: &mut Bench, context: &CausalContext, value: &[u8]) -> Tag {
     bench.modify(&Modify::SetSibling { context: &bytes, value, expiry: None }, (QUORUM, QUORUM))
 }
 
-/// A blind write to a key of which all replicas hold the same.
+/// A write with an empty context to a key whose replicas agree.
 fn put_everywhere(bench: &mut Bench) -> Tag {
     let tag = put(bench, &nothing(), b"value");
     let held = bench.shell.record.clone().unwrap();
@@ -64,7 +64,7 @@ fn a_write_joins_what_replicas_hold_and_counts_only_once_it_is_stored_here() {
     let tag = put(&mut bench, &nothing(), b"ours");
     let asked = bench.shell.sent[0].to.0;
     bench.serve(asked, &elsewhere);
-    // They differ: the record is fetched, and this node is brought up to date first.
+    // The digests differ, so the coordinator fetches the record and repairs this node first.
     bench.serve(asked, &elsewhere);
     bench.commit(true);
     assert_eq!(bench.shell.applies.len(), 1);
@@ -92,7 +92,8 @@ fn writes_in_a_row_go_on_from_this_nodes_own_cell() {
 #[test]
 fn a_stand_in_goes_on_from_its_own_cell_though_others_answer_its_read() {
     let mut bench = Bench::with(6, |replicas| !replicas.contains(&super::NodeId(1)));
-    // A peer believes all replicas to be down and has it lead. It knows better, and asks them; its own cell they lack.
+    // A peer believes that all replicas are down, and forwards to this node. This node sees them alive and
+    // reads from them, but they lack its own cell.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
     bench.shell.record = Some(own);
     let mut bytes = Vec::new();

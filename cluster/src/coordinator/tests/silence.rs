@@ -1,4 +1,5 @@
-//! Peers whose links stand still: who is passed over, how long is waited, and what a pause of this node's own makes of it.
+//! Unresponsive peers: when they are skipped, how long operations wait for them, and the effect of a local
+//! pause.
 
 use std::time::Duration;
 
@@ -12,25 +13,25 @@ use crate::modify::{Modify, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 
-/// How often the benches tick, in milliseconds.
+/// The tick interval of the bench, in milliseconds.
 const TICK_MS: u64 = 10;
 
 const APPEND: Modify<'static> = Modify::Append { value: b"!", bytes_max: 100 };
 
 impl Bench {
-    /// Nothing moves any more between this node and `nodes`.
+    /// Stalls the links between this node and `nodes`.
     pub(super) fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
         let now = self.now.mono;
         self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
     }
 
-    /// `node` gives a sign of life.
+    /// `node` becomes responsive again.
     fn thaw(&mut self, node: u64) {
         self.shell.stalled.remove(&NodeId(node));
         self.core.heard(NodeId(node));
     }
 
-    /// Time passes while this worker runs.
+    /// Advances the time while this worker keeps ticking.
     pub(super) fn pass(&mut self, time: Duration) {
         let end = self.now.mono + time;
         while self.now.mono < end {
@@ -43,10 +44,10 @@ impl Bench {
     }
 }
 
-/// The stall timeout of the benches, and the part of it that counts while others answer.
+/// The stall timeout of the bench, and the shorter timeout that applies while other peers respond.
 const GIVEN_UP_AFTER: Duration = Duration::from_millis(800);
 const SILENT_AFTER: Duration = Duration::from_millis(300);
-/// A look may come so much later.
+/// The maximum delay of a link check.
 const LOOK: Duration = Duration::from_millis(60);
 
 #[test]
@@ -150,7 +151,7 @@ fn a_worker_that_was_paused_itself_suspects_nobody() {
     bench.set(b"v", QUORUM);
     bench.freeze([2]);
     bench.wait(10 * TICK_MS);
-    // Stopped for a while; what the peer has answered was not read.
+    // The worker is paused, so it has not read the peer's replies.
     bench.wait(1_500);
     assert!(bench.is_asked(2));
     bench.pass(SILENT_AFTER - LOOK);
@@ -168,7 +169,7 @@ fn a_primary_that_wakes_up_reads_again_before_it_answers() {
     bench.now.mono = bench.now.mono + Duration::from_secs(1);
     bench.serve(asked, &value(1, b"old"));
     assert!(bench.is_open(tag), "another node may have led the key meanwhile");
-    // So it has.
+    // Another primary has indeed modified the key.
     let deleted = Record::of_register(version(2), None, None);
     bench.serve(asked, &deleted);
     bench.serve(asked, &deleted);
@@ -176,7 +177,7 @@ fn a_primary_that_wakes_up_reads_again_before_it_answers() {
     assert!(matches!(bench.requests(asked)[..], [(_, Message::Change { .. })]));
 }
 
-/// Peer 2 asks this node for an increment at ONE that must begin by `deadline`.
+/// Peer 2 forwards an increment at ONE that must start by `deadline`.
 fn forwarded(bench: &mut Bench, request: u64, deadline: UnixMillis) {
     let name = bench.key.clone();
     let key = KeyRef::new(0, name.as_bytes());

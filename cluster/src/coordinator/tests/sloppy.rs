@@ -1,4 +1,5 @@
-//! Stand-ins and hints: who is contacted for a replica that is down, and who keeps the hint.
+//! Sloppy quorums and hinted handoff: which fallback replaces a replica that is down, and which node stores
+//! the hint.
 
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Kind, Patch, Place, Record, Row, Version};
 
@@ -10,7 +11,8 @@ use crate::modify::{Modify, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 
-/// Six nodes; node 1 is the first replica of the key. The replicas, then the fallbacks in their order.
+/// Six nodes, with node 1 as the key's first replica. Also returns the replicas followed by the fallbacks, in
+/// ring order.
 fn bench() -> (Bench, Vec<NodeId>) {
     with(|replicas| replicas[0] == NodeId(1))
 }
@@ -23,7 +25,7 @@ fn with(is_wanted: impl Fn(&[NodeId]) -> bool) -> (Bench, Vec<NodeId>) {
 }
 
 impl Bench {
-    /// For whom the open row on its way to `node` asks for hints.
+    /// The hint targets of the oldest unanswered row sent to `node`.
     fn hints_sent(&self, node: NodeId) -> Vec<NodeId> {
         let requests = self.requests(node.0);
         let Some((_, Message::Apply { hints, .. })) = requests.first() else { panic!("no row to {node:?}") };
@@ -34,7 +36,7 @@ impl Bench {
         self.requests(node.0).is_empty()
     }
 
-    /// KeepHint messages sent: to whom, for whom.
+    /// The recipient and the target of each `KeepHint` message sent.
     fn hints_asked(&self) -> Vec<(NodeId, NodeId)> {
         let sent = self.shell.sent.iter();
         sent.filter_map(|sent| match Message::decode(&sent.bytes).unwrap() {
@@ -138,12 +140,12 @@ fn strict_never_contacts_a_stand_in_and_keeps_the_hint_with_a_replica() {
 
 #[test]
 fn without_a_stand_in_left_a_live_replica_keeps_the_hint() {
-    // Three nodes: there is nobody else.
+    // With three nodes there is no fallback.
     let mut bench = Bench::new();
     bench.down(2);
     bench.set(b"v", QUORUM);
     assert_eq!(bench.hints_here(), [NodeId(2)]);
-    // Not a replica itself, this node leaves it to the first replica alive.
+    // This node is not a replica, so the first live replica stores the hint.
     let (mut bench, walk) = with(|replicas| !replicas.contains(&NodeId(1)));
     bench.down(walk[0].0);
     bench.set(b"v", STRICT);
@@ -330,13 +332,14 @@ fn a_node_that_has_just_started_or_thawed_does_not_replace_a_majority_by_fallbac
     }
 }
 
-/// A peer that sees all replicas down asks this node, which is a replica of nothing and sees them all.
+/// A peer that sees all replicas as down forwards to this node, which is not a replica and sees them all as
+/// alive.
 #[test]
 fn a_node_asked_to_lead_takes_a_place_and_keeps_a_hint() {
     let (mut bench, walk) = with(|replicas| !replicas.contains(&NodeId(1)));
     bench.forward_from(2, ADD, (QUORUM, QUORUM));
     let theirs = counter(99, 3, Version::ZERO, 40);
-    // What a fallback has counts only beside what all replicas that are alive have.
+    // A fallback's record counts only together with those of all live replicas.
     for replica in [0, 1] {
         bench.serve(walk[replica].0, &theirs);
     }
@@ -363,7 +366,7 @@ fn an_increment_answers_gives_its_lock_back_and_still_sees_to_silent_replicas() 
     assert_eq!(bench.hints_here(), [NodeId(3)]);
     let tag = bench.modify(&ADD, (ONE, ONE));
     bench.commit(true);
-    // Node 3 still owes the answer to the first.
+    // Node 3 has not yet replied to the first increment.
     [2, 3, 3].into_iter().for_each(|node| bench.serve(node, &Record::ABSENT));
     bench.wait(2_000);
     assert_eq!((bench.hints_here().len(), bench.is_open(tag)), (1, false), "everybody has this one");

@@ -1,4 +1,5 @@
-//! Read-modify-writes whose first leader refuses, stops, or falls silent.
+//! Primary failover: read-modify-writes (RMWs) whose first primary rejects them, stops, or becomes
+//! unresponsive.
 
 use std::time::Duration;
 
@@ -15,12 +16,12 @@ use crate::outcome::{Failure, Outcome};
 const ADD: Modify<'static> = Modify::Add { delta: 1 };
 const APPEND: Modify<'static> = Modify::Append { value: b"!", bytes_max: 100 };
 
-/// Node 1 of four, no replica of the key, which node 2 leads before node 3.
+/// Four nodes. Node 1 is not a replica of the key; node 2 is its primary, and node 3 is next.
 fn bench() -> Bench {
     Bench::with(4, |replicas| replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1)))
 }
 
-/// Whether `node` is asked to lead; and if so, whether another may have done it.
+/// `None` unless an RMW was forwarded to `node`; otherwise whether a previous primary may have applied it.
 fn is_taken_over(bench: &Bench, node: u64) -> Option<bool> {
     match bench.requests(node)[..] {
         [(_, Message::Modify { former_primary, .. })] => Some(former_primary.is_some()),
@@ -73,7 +74,7 @@ fn a_change_whose_leader_falls_silent_is_taken_over_once_and_an_increment_never(
     bench.pass(bench.core.env.config.stall_timeout + Duration::from_millis(50));
     assert_eq!((bench.outcome(increment), bench.outcome(at_one)), (timeout(2, 0), timeout(2, 0)));
     assert_eq!(is_taken_over(&bench, 3), Some(true));
-    // Node 3 has done nothing. Node 2 may have.
+    // Node 3 has applied nothing, but node 2 may have applied the RMW.
     refuse(&mut bench, 3);
     assert_eq!(bench.outcome(change), timeout(2, 0));
 }
@@ -88,7 +89,7 @@ fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica()
     assert_eq!(is_taken_over(&bench, 3), Some(false), "later commands go to the next replica");
 }
 
-/// Node 1 takes over what node 3 was asked for by node 2, and reads `record`.
+/// Node 2 fails an RMW over from node 3 to node 1, which then reads `record`.
 fn taken_over(modify: Modify<'_>, record: &Record) -> Bench {
     let mut bench = Bench::new();
     bench.shell.record = Some(record.clone());

@@ -1,4 +1,4 @@
-//! Transactions without failures: prepared, decided and applied, or run again.
+//! Transactions without failures: prepare, decide and apply, or retry.
 
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
@@ -15,14 +15,14 @@ use crate::transaction::{Intent, Members, Part, TransactionId};
 
 pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
-/// A part that has read `record` and writes, or only reads.
+/// A part that has read `record`, and writes a row if `writes` is set.
 pub(super) fn part(key: &str, record: &Record, writes: bool) -> Part {
     let rows =
         if writes { Record::of_register(version(ASKED_AT.0), None, Some(b"new")) } else { Record::ABSENT };
     Part::new(KeyBuf::of(KeyRef::new(0, key.as_bytes())), record.digest(), rows)
 }
 
-/// The transaction that node 2 has begun at `started_at`.
+/// The ID of the transaction that node 2 started at `started_at`.
 pub(super) fn id(started_at: u64) -> TransactionId {
     TransactionId(Version { hlc: Hlc(started_at), node: 2 })
 }
@@ -39,7 +39,7 @@ impl Bench {
         tag
     }
 
-    /// The bench's key, and another one.
+    /// Parts that write the bench's key and one other key.
     pub(super) fn two(&self, record: &Record) -> Vec<Part> {
         vec![part(&self.key, record, true), part("other", record, true)]
     }
@@ -51,7 +51,7 @@ impl Bench {
         });
     }
 
-    /// `node` was sent `expected`, and replies.
+    /// Asserts that `node` was sent `expected`, and delivers its `reply`.
     #[track_caller]
     pub(super) fn votes(&mut self, node: u64, expected: PaxosRequest, reply: PaxosReply) {
         let requests = self.requests(node);
@@ -66,7 +66,8 @@ impl Bench {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// Node 2 asks this node to prepare `parts` of transaction [`id`]`(started_at)`, by the request of the same number.
+    /// Node 2 asks this node to prepare `parts` of transaction [`id`]`(started_at)`, with `started_at` as the
+    /// request ID.
     pub(super) fn ask_to_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
         let (id, quorums, members) = (id(started_at), Quorums::Strict, Some(members()));
         let bytes =
@@ -74,7 +75,7 @@ impl Bench {
         self.receive_from(2, Message::Prepare { request: RequestId(started_at), bytes: &bytes });
     }
 
-    /// The same for writing `keys`, and the batch is committed.
+    /// Like `ask_to_prepare`, for writes of `keys`. Also commits the batch.
     pub(super) fn prepare_keys(&mut self, started_at: u64, keys: &[&str]) {
         self.ask_to_prepare(started_at, keys.iter().map(|key| part(key, &Record::ABSENT, true)).collect());
         self.commit(true);
@@ -97,7 +98,7 @@ impl Bench {
         }
     }
 
-    /// Operations that wait for a lock that was released get it.
+    /// Grants released locks to their waiters.
     pub(super) fn hand_locks_on(&mut self) {
         while let Some((op, hash)) = self.shell.handed_on.pop() {
             self.core.locked(&mut self.shell, self.now, op, hash);
@@ -112,7 +113,7 @@ impl Bench {
         }
     }
 
-    /// Nothing is left of any transaction, in memory or on disk.
+    /// Asserts that no transaction state remains, in memory or on disk.
     #[track_caller]
     pub(super) fn assert_clean(&mut self) {
         self.wait(20);

@@ -1,4 +1,4 @@
-//! Writes: when each level is reached, refused or out of time.
+//! Writes: success, rejection and timeout at each consistency level.
 
 use super::{ALL, Bench, LINK, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::OperationClass;
@@ -160,7 +160,7 @@ fn a_write_that_may_not_replace_an_earlier_one_is_stamped_anew_and_once() {
     let first = bench.shell.applies.len();
     bench.answer(2, |_, request| Message::Overtaken { request, by_change: false });
     assert!(bench.is_open(tag) && bench.shell.applies.len() > first);
-    // The answer of the first round counts no more.
+    // A reply to the first round no longer counts.
     bench.serve(3, &Record::ABSENT);
     assert!(bench.is_open(tag));
     let version = |bench: &Bench| match bench.requests(3)[..] {
@@ -170,7 +170,7 @@ fn a_write_that_may_not_replace_an_earlier_one_is_stamped_anew_and_once() {
     let (again, is_same) = version(&bench);
     assert!(is_same);
     bench.commit(true);
-    // What is newer still was written meanwhile.
+    // Any row that is newer still was written concurrently.
     bench.answer(3, |_, request| Message::Overtaken { request, by_change: false });
     assert_eq!(bench.outcome(tag), Outcome::Written(again));
     assert_eq!(bench.core.statistics().overtaken, 1);

@@ -1,18 +1,26 @@
-//! The coordinator of a transaction that has run, and is to be committed.
+//! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction that has run
+//! optimistically.
 //!
-//! 1. **Validate.** It locks all keys at its own node, and compares its own replicas with what the run has read.
-//! 2. **Prepare.** The other replicas [do the same](super::prepare), and persist the rows as an intent.
-//! 3. **Propose.** Once a majority of each key's replicas has prepared, it persists its own intent and vote, and asks the other acceptors to
-//!    vote for *commit*. With three replicas their vote decides, and they apply the rows in the same write.
-//! 4. **[Apply](apply).** The remaining participants are told the decision, and replicas that did not prepare are sent the rows.
+//! 1. **Validate.** The coordinator locks all keys locally, and compares its own replicas with the
+//!    transaction's read set.
+//! 2. **Prepare.** The other replicas [lock and validate](super::prepare) the keys, and persist the rows as
+//!    an intent.
+//! 3. **Propose.** Once a majority of each key's replicas has prepared, the coordinator persists its own
+//!    intent and vote, and asks the other acceptors to vote for *commit*. With three replicas their vote
+//!    decides, and they apply the rows in the same write.
+//! 4. **[Apply](apply).** The coordinator sends the decision to the remaining participants, and the rows to
+//!    replicas that did not prepare.
 //!
-//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if a vote fails, the node
-//! [recovers](super::recovery) the transaction like any other, and this operation waits for the result.
+//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if a vote fails,
+//! the node [recovers](super::recovery) the transaction like any other, and this operation waits for the
+//! result.
 //!
-//! If a key has changed, nothing is done, and the transaction is to run again ([`Outcome::Stale`]).
+//! If a key has changed, the attempt has no effect and the caller must run the transaction again
+//! ([`Outcome::Stale`]).
 //!
-//! A key whose quorum needs fallbacks is prepared without validation: that is atomic, but not isolated. At the write level ONE, steps 2
-//! and 3 are skipped. A transaction that only reads ends after step 2, and persists nothing.
+//! A key whose quorum needs fallbacks is prepared without validation: that is atomic, but not isolated. At
+//! the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2, and persists
+//! nothing.
 
 mod apply;
 mod decide;
@@ -46,14 +54,16 @@ use crate::transaction::{Members, Part, TransactionId};
 const PREPARING: u8 = 2;
 const VOTING: u8 = 3;
 const DECIDING: u8 = 4;
-/// This round and all later ones number the rows that are sent to nodes without an intent, so that their replies differ.
+/// Rows sent to nodes without an intent use this round and all later ones, so that their replies can be
+/// distinguished.
 const REPAIRING: u8 = 5;
 
 impl Coordinator {
-    /// Commits the `parts` of a transaction atomically, if every key is still as the transaction has read it.
+    /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
-    /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`] if a key has changed: then nothing was done. `is_fresh`: all keys were read
-    /// at the read level. `held`: what the previous attempt of the same transaction has ended with.
+    /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`], without any effect, if a key has changed.
+    /// `is_fresh` states that all keys were read at the read level. `held` is the handle that the previous
+    /// attempt of the same transaction returned.
     #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands")]
     pub fn commit(
         &mut self,
@@ -76,7 +86,7 @@ impl Coordinator {
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 
-    /// The locks that the attempt `held` has kept, and its rank.
+    /// Takes over the locks and the priority of the previous attempt `held`.
     fn take_locks(&mut self, held: RequestId) -> (KeyLocks, Version) {
         let held = OpId::of_request(held).0;
         match self.operations.operation(held) {
@@ -94,42 +104,42 @@ impl Coordinator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Locking,
-    /// This node's record of the part at this index is being read.
+    /// Reading the local record of the part at this index.
     Validating(usize),
     Preparing,
     /// This node's intent and vote are being persisted.
     Persisting,
     Proposing(Proposer),
-    /// The transaction is committed, since this time.
+    /// The transaction was committed at this time.
     Applying(MonoMicros),
-    /// Nothing was done. The next attempt takes over the rank, and any locks.
+    /// The attempt had no effect. The next attempt inherits its priority and any locks.
     Stale,
 }
 
-/// The replicas of one key. Sets of them are masks of their places.
+/// The replicas of one key. Subsets are masks of replica indexes.
 #[derive(Debug)]
 struct Target {
     replicas: Replicas,
-    /// Those that are asked to prepare.
+    /// The replicas that are asked to prepare.
     participants: u8,
     prepared: Quorum,
-    /// Those that cannot vote, because an earlier transaction is in doubt there.
+    /// The replicas that cannot vote because an earlier transaction is in doubt there.
     in_doubt: u8,
     written: Quorum,
 }
 
-/// What the coordinator knows of a participant, which may be its own node.
+/// The coordinator's view of a participant, which may be its own node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Participant {
     Preparing,
-    /// It holds the intent, and has no request to answer.
+    /// The participant holds the intent and has no outstanding request.
     Prepared,
     Voting,
     Applying,
     Applied,
-    /// It holds no intent, and is sent the rows if the transaction commits.
+    /// The participant holds no intent, and is sent the rows if the transaction commits.
     Rejected,
-    /// It does not reply any more, and may hold the intent.
+    /// The participant has stopped replying, and may hold the intent.
     Lost,
 }
 
@@ -142,14 +152,14 @@ pub(crate) struct CommitOp {
     targets: Vec<Target>,
     levels: Levels,
     is_fresh: bool,
-    /// When it first tried to commit, and where. The older transaction has precedence.
+    /// The wait-die priority: the time and node of the first commit attempt. The older transaction wins.
     rank: Version,
-    /// Until they pass to this node's entry.
+    /// The key locks, until they pass to this node's entry in the transaction table.
     locks: KeyLocks,
     phase: Phase,
-    /// This node's store could not be read, so that this node has no vote.
+    /// Whether this node has no vote because its store could not be read.
     is_abstaining: bool,
-    /// `None` if nothing is persisted before it is applied.
+    /// `None` if the rows are applied without persisting an intent.
     members: Option<Members>,
     participants: BTreeMap<NodeId, Participant>,
     /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The record is kept until all of them have applied the rows.
@@ -158,7 +168,7 @@ pub(crate) struct CommitOp {
     learned: Arc<OnceLock<Decision>>,
     /// The acknowledgements of rows that are outstanding from nodes that did not prepare them.
     repairs: BTreeMap<NodeId, Repairs>,
-    /// A large transaction has until then, whatever the request timeout.
+    /// A large transaction may run until this time, regardless of the request timeout.
     allowed_until: MonoMicros,
     is_finished: bool,
 }
@@ -221,7 +231,8 @@ impl CommitOp {
         Ok(())
     }
 
-    /// Takes the missing locks. While it holds some it waits only for younger transactions; otherwise it releases them first.
+    /// Acquires the missing locks by wait-die: while holding locks, waits only for younger transactions, and
+    /// otherwise releases its locks first.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         if self.locks.take(cx, self.rank, Waits::All, Waits::Later) != Lock::Taken {
             return Action::Wait;
@@ -245,7 +256,7 @@ impl CommitOp {
         self.prepare(cx)
     }
 
-    /// This node cannot confirm a key.
+    /// Handles a key whose local validation has failed.
     fn invalidated(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
         match validation {
             Validation::Failed(Reason::InDoubt) => Action::fail(Failure::InDoubt),
@@ -254,12 +265,14 @@ impl CommitOp {
                 self.is_abstaining = true;
                 self.prepare(cx)
             }
-            // The locks are kept, so that the next attempt finds the keys as it reads them here.
+            // Keep the locks, so that the keys cannot change between the next attempt's local reads and its
+            // validation.
             _ => self.retry(cx, false),
         }
     }
 
-    /// Nothing was done: the transaction is to run again on what the read level shows. Such reads wait for intents, so it keeps no lock.
+    /// Cancels the attempt, so that the transaction runs again with reads at the read level. Such reads wait
+    /// for intents, so all locks are released.
     fn retry_fresh(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.retry(cx, true)
@@ -287,7 +300,7 @@ impl CommitOp {
         lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
     }
 
-    /// Ends it with an unknown outcome.
+    /// Ends the operation with an unknown outcome.
     fn time_out(&self) -> Action {
         Action::time_out(
             self.targets.iter().map(|target| target.written.needed()).max().unwrap_or_default(),
@@ -295,7 +308,7 @@ impl CommitOp {
         )
     }
 
-    /// Goes on as far as the replies allow.
+    /// Advances as far as the replies allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Preparing => self.advance_preparing(cx),
@@ -305,7 +318,8 @@ impl CommitOp {
         }
     }
 
-    /// A committed transaction lingers after its client has the reply, until the other replicas have the rows.
+    /// After the reply, a committed transaction continues in the background until the other replicas have the
+    /// rows.
     fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.is_finished, "a transaction ends once");
@@ -322,7 +336,7 @@ impl CommitOp {
 }
 
 impl Target {
-    /// The place of `node`, if it is a participant.
+    /// The replica index of `node`, if it is a participant.
     fn place_of(&self, node: NodeId) -> Option<usize> {
         self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
     }
@@ -370,7 +384,7 @@ impl Operation for CommitOp {
         self.conclude(cx, action)
     }
 
-    /// Called periodically while other nodes are awaited.
+    /// Called periodically while replies are outstanding.
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Stale => return Action::Wait,

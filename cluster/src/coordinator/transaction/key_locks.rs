@@ -1,4 +1,4 @@
-//! The keys that a transaction has locked on a node, or is going to.
+//! The key locks that a transaction holds or needs on one node.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use crate::coordinator::locks::{Claim, Lock, Waits};
 use crate::coordinator::shell::Shell;
 use crate::transaction::Part;
 
-/// Keys that are locked one after the other.
+/// A list of key locks that are acquired in order.
 #[derive(Debug, Default)]
 pub(super) struct KeyLocks {
     hashes: Vec<u64>,
-    /// How many of them are locked, from the first on.
+    /// The length of the prefix of `hashes` that is locked.
     taken: usize,
 }
 
 impl KeyLocks {
-    /// Those of all `parts`. None is locked yet.
+    /// The locks for the keys of `parts`, none of them acquired yet.
     pub(super) fn of<'a>(parts: impl Iterator<Item = &'a Part>) -> KeyLocks {
         let mut hashes: Vec<u64> = parts.map(|part| part.key().hash64()).collect();
         hashes.sort_unstable();
@@ -30,8 +30,8 @@ impl KeyLocks {
         self.hashes.is_empty()
     }
 
-    /// Takes what is missing. For the first it waits as `first` says, and for the others as `others` does. If one of those is refused all are given
-    /// back, and that one comes first.
+    /// Acquires the missing locks, with the wait policy `first` for the first lock and `others` for the rest.
+    /// If one of the rest is rejected, releases all locks and starts over with that one.
     pub(super) fn take(&mut self, cx: &mut Context<'_>, rank: Version, first: Waits, others: Waits) -> Lock {
         while let Some(&hash) = self.hashes.get(self.taken) {
             let waits_for = if self.taken == 0 { first } else { others };
@@ -48,7 +48,7 @@ impl KeyLocks {
         Lock::Taken
     }
 
-    /// The one that was queued for is locked now.
+    /// Records that the queued lock has been granted.
     pub(super) fn took_next(&mut self) {
         self.taken += 1;
     }
@@ -59,7 +59,7 @@ impl KeyLocks {
         parts.iter().all(|part| locked.contains(&part.key().hash64()))
     }
 
-    /// Forgets those that are not locked.
+    /// Removes the keys that are not locked from the list.
     pub(super) fn keep_taken(&mut self) {
         self.hashes.truncate(self.taken);
     }

@@ -20,7 +20,7 @@ use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, Members, TransactionId};
 use crate::wire::{Malformed, Reader};
 
-/// No single write of the log keeps the other writers of the store waiting for long.
+/// The chunk size, which keeps any single log write from blocking the store's other writers for long.
 const CHUNK_BYTES: usize = 1 << 20;
 
 fn key(id: TransactionId, index: u32) -> LogKey {
@@ -65,11 +65,12 @@ struct Logged {
 }
 
 impl TransactionTable {
-    /// The table that a node had when it stopped. Its intents block their keys at once;
-    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) resolves them.
+    /// Rebuilds the table from `log` after a restart. Its intents block their keys immediately;
+    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) resolves
+    /// them.
     ///
     /// # Errors
-    /// `log` has an entry that this program did not write.
+    /// `log` has a malformed entry.
     pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
         let mut transactions = BTreeMap::<TransactionId, Logged>::new();
         for (key, value) in log {
@@ -111,9 +112,10 @@ impl TransactionTable {
         store.commit(&mut batch).map(drop)
     }
 
-    /// The clock of the oldest row that an intent in the log of `store` may still apply. No newer tombstone may be purged.
+    /// The timestamp of the oldest row that an intent in the log of `store` may still apply. Tombstone GC
+    /// must not remove newer tombstones.
     ///
-    /// The greatest clock if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
+    /// Returns the maximum timestamp if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
     pub(crate) fn oldest_logged_row(store: &Store) -> Result<Hlc, StorageError> {
         let Ok(table) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
         let state = table.lock();

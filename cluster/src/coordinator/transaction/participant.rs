@@ -1,5 +1,6 @@
-//! What a node does for a transaction that it has an entry of: it persists the intent and its votes, and applies or discards the intent
-//! once it learns the decision. A reply leaves only when everything that it stands for is in the store.
+//! The participant and acceptor roles of a node. It persists the intent and its votes, and applies or
+//! discards the intent once it learns the decision. It sends a reply only after the state that the reply
+//! reports is in the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +18,10 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
 use crate::transaction::{Members, Part, TransactionId};
 
-/// A transaction gets one more millisecond for so many bytes of its intent.
+/// A transaction's timeouts grow by one millisecond for this many bytes of its intent.
 const BYTES_PER_MS: usize = 5_000;
 
-/// Who waits for a reply.
+/// The recipient of a reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Requester {
     Peer {
@@ -31,22 +32,22 @@ pub(crate) enum Requester {
     Local(RequestId),
 }
 
-/// What an entry is writing to the store.
+/// An entry's write to the store that is in progress.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     record: TransactionRecord,
     requester: Requester,
     /// `None`: the request was a prepare.
     reply: Option<PaxosReply>,
-    /// The steps that are in the store's hands, and how many results of them are outstanding.
+    /// The steps submitted to the store, and the number of their outstanding results.
     steps: Steps,
     outstanding: usize,
     failure: Option<Reason>,
-    /// The coordinator has [cancelled](Environment::cancel) the intent meanwhile.
+    /// Whether the coordinator has [cancelled](Environment::cancel) the intent during the write.
     is_cancelled: bool,
 }
 
-/// What a write consists of, in the order in which it must reach the disk.
+/// The steps of a write, in the order in which they must reach the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Steps {
     logs_intent: bool,
@@ -60,7 +61,8 @@ impl Environment {
         Duration::from_millis((bytes / BYTES_PER_MS) as u64)
     }
 
-    /// The timing of an entry that is made `now`. Recovery has a moment before operations on the keys begin to fail.
+    /// The timing of an entry created at `now`. Recovery starts shortly before operations on the keys begin
+    /// to fail.
     pub(super) fn timing(&self, now: MonoMicros, bytes: usize) -> Timing {
         let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
@@ -77,7 +79,8 @@ impl Environment {
         None
     }
 
-    /// Persists the intent of the entry that was just [registered](Environment::register), and then tells `requester`.
+    /// Persists the intent of the entry that was just [registered](Environment::register), then replies to
+    /// `requester`.
     pub(super) fn log_intent(
         &mut self,
         shell: &mut dyn Shell,
@@ -115,7 +118,7 @@ impl Environment {
         })
     }
 
-    /// Brings the store up to the record that `handle` makes of the entry.
+    /// Persists the record that `handle` computes from the entry.
     fn write(
         &mut self,
         shell: &mut dyn Shell,
@@ -176,9 +179,10 @@ impl Environment {
         Some((write.requester, content))
     }
 
-    /// What is to be written next, so that the entry has `record`.
+    /// The next steps that bring the entry to `record`.
     ///
-    /// A batch is atomic, so all steps usually go into one. Long values are not stored with the batch: they wait for the step before.
+    /// A batch is atomic, so all steps usually go into one. Large values are stored outside the batch, so
+    /// each such step waits for the previous one.
     fn next_steps(&self, entry: &Entry, record: &TransactionRecord) -> Steps {
         let logs_record = *record != entry.record;
         let Some(intent) = entry.intent.as_ref().filter(|_| record.decision != Some(Decision::Abort)) else {
@@ -206,7 +210,7 @@ impl Environment {
             >= self.config.large_bytes
     }
 
-    /// Hands the steps of `write` to the store. Returns how many results will follow.
+    /// Submits the steps of `write` to the store. Returns how many results will follow.
     fn start_steps(
         &mut self,
         shell: &mut dyn Shell,
@@ -238,7 +242,8 @@ impl Environment {
                 shell.apply(ticket, row);
                 results += 1;
             });
-            // The coordinator sees to the other replicas. If it has failed, or this node is a fallback, hints do.
+            // The coordinator normally updates the other replicas. If it has failed, or this node is a
+            // fallback, hinted handoff does.
             let (here, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
             if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&here) {
                 for &replica in replicas.iter().filter(|&&replica| replica != here) {
@@ -290,7 +295,8 @@ impl Environment {
         self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
     }
 
-    /// Repeats the deletion of a log entry that a full disk has rejected. Left there, its intent would hold back tombstone GC.
+    /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would hold
+    /// back tombstone GC.
     pub(in crate::coordinator) fn delete_again(&mut self, now: MonoMicros, key: LogKey) {
         self.housekeeping.obsolete.push(key);
         self.schedule_check(now);
@@ -298,7 +304,7 @@ impl Environment {
 }
 
 impl Entry {
-    /// The steps of `write` are in the store.
+    /// Records that the steps of `write` have been stored.
     fn note_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
             intent.unlogged = None;
@@ -341,7 +347,7 @@ impl Coordinator {
         self.env.forget(shell, now.mono, id);
     }
 
-    /// One result of the write of transaction `id` has come from the store.
+    /// Handles one store result for the write of transaction `id`.
     pub(in crate::coordinator) fn transaction_written(
         &mut self,
         shell: &mut dyn Shell,
@@ -372,7 +378,7 @@ impl Coordinator {
     }
 }
 
-/// The message for what [`Environment::vote`] or [`Environment::log_intent`] has answered.
+/// The reply message for a result of [`Environment::vote`] or [`Environment::log_intent`].
 pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'static> {
     match *content {
         Content::Prepared => Message::Prepared { request },

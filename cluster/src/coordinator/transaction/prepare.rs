@@ -1,6 +1,8 @@
-//! Phase one at a participant: lock the keys, validate what the transaction has read, and persist the intent.
+//! Phase one of two-phase commit on a participant: lock the keys, validate the transaction's read set, and
+//! persist the intent.
 //!
-//! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts with an older one.
+//! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts
+//! with an older one.
 
 use gyre_storage::{Extent, Version};
 
@@ -22,18 +24,20 @@ use crate::transaction::{Intent, Part, TransactionId};
 /// The round in which this node's records are read.
 pub(super) const VALIDATING: u8 = 1;
 
-/// How a key compares with what a transaction has read of it.
+/// The result of comparing a key with the record that the transaction read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Validation {
     Unchanged,
     Changed,
-    /// This node cannot tell.
+    /// This node cannot validate the key.
     Failed(Reason),
 }
 
-/// Validates `part`, whose key is locked. `None`: the record comes from the disk, for [`validate_response`].
+/// Validates `part`, whose key is locked. Returns `None` if the record needs a disk read; pass the result of
+/// that read to [`validate_response`].
 ///
-/// From now on, a blind write with an older version than the part's rows is told to use a newer one.
+/// From now on, a blind write with an older version than the part's rows is reported as superseded, and
+/// resent with a newer version.
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) =
@@ -58,7 +62,7 @@ pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
 }
 
 impl Coordinator {
-    /// Serves a [`Message::Prepare`] of `coordinator`.
+    /// Serves a [`Message::Prepare`] from `coordinator`.
     pub(in crate::coordinator) fn serve_prepare(
         &mut self,
         shell: &mut dyn Shell,
@@ -83,7 +87,7 @@ impl Coordinator {
         );
     }
 
-    /// Serves a [`Message::Cancel`] of the prepare that came by `link` as `request`.
+    /// Serves a [`Message::Cancel`] for the prepare that arrived on `link` as `request`.
     pub(in crate::coordinator) fn serve_cancel(
         &mut self,
         shell: &mut dyn Shell,
@@ -102,7 +106,7 @@ impl Coordinator {
     }
 }
 
-/// A prepare, until its intent is in the [table](super::table).
+/// A prepare request, until its intent is in the [table](super::table).
 #[derive(Debug)]
 pub(crate) struct PrepareOp {
     link: LinkId,
@@ -110,7 +114,7 @@ pub(crate) struct PrepareOp {
     intent: Intent,
     encoded: Vec<u8>,
     locks: KeyLocks,
-    /// How many parts are validated; `None` while it waits for a lock.
+    /// The index of the part being validated; `None` while waiting for a lock.
     validated: Option<usize>,
 }
 
@@ -152,7 +156,7 @@ impl PrepareOp {
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
         let intent = HeldIntent { parts, locks, unlogged: Some(std::mem::take(&mut self.encoded)) };
         if let Some(rejected) = cx.env.register(cx.now.mono, id, Entry::new(members, Some(intent), timing)) {
-            // A recovery was here first.
+            // A recovery has already created an entry.
             self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
         }

@@ -1,8 +1,9 @@
 //! Reads at QUORUM and above wait for the intents on their key.
 //!
-//! Once any row of a transaction is visible, a majority of each key's replicas has applied it or holds its intent. A later quorum read
-//! meets one of them, so it never misses a part of what an earlier read has shown. A read waits only for intents that were there before it,
-//! so a stream of transactions cannot starve it.
+//! Once any row of a transaction is visible, a majority of each key's replicas has applied it or holds its
+//! intent. A later quorum read overlaps that majority, so it never misses part of a transaction that an
+//! earlier read has observed. A read waits only for intents that existed when it arrived, so a stream of
+//! transactions cannot starve it.
 
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ pub(super) struct BlockedRead {
 }
 
 impl Environment {
-    /// As [`Shell::read`], for a read at `level`. An intent that is in doubt fails the read, unless a sloppy one may
-    /// [ignore](super::table::Timing::is_partitioned) it.
+    /// Like [`Shell::read`], for a read at `level`. An in-doubt intent fails the read, unless the read is
+    /// sloppy and may [ignore](super::table::Timing::is_partitioned) it.
     pub(crate) fn read_committed(
         &mut self,
         shell: &mut dyn Shell,

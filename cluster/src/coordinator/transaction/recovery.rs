@@ -24,15 +24,15 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
 use crate::transaction::{Members, TransactionId};
 
-/// How often a worker checks the table while that is not empty.
+/// How often a worker checks the table while it is not empty.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
-/// Nodes begin one after the other at this interval, so that their ballots rarely compete.
+/// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
 const STAGGER: Duration = Duration::from_millis(40);
 const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// An unreachable acceptor that is leaving the ring is waited for this long.
+/// How long to wait for an unreachable acceptor that is leaving the ring.
 const LEAVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PROMISING: u8 = 1;
@@ -40,7 +40,7 @@ const ACCEPTING: u8 = 2;
 const ANNOUNCING: u8 = 3;
 
 impl Timing {
-    /// Another proposer is running `ballot`: this node gives it time to finish.
+    /// Gives another proposer, which is running `ballot`, time to finish.
     pub(super) fn yield_to(&mut self, ballot: Ballot, now: MonoMicros) {
         self.ballot = self.ballot.max(ballot);
         self.recover_at = self.recover_at.max(now + self.backoff());
@@ -56,7 +56,7 @@ impl Environment {
         self.housekeeping.check_at.get_or_insert(now + CHECK_EVERY);
     }
 
-    /// Has transaction `id` recovered at the next check, unless recovery has begun.
+    /// Schedules the recovery of transaction `id` for the next check, unless recovery has already started.
     pub(super) fn expedite(&mut self, now: MonoMicros, id: TransactionId) {
         if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
             && entry.timing.attempts == 0
@@ -75,8 +75,9 @@ impl Environment {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
     }
 
-    /// Whether acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the change that removes it has
-    /// ended, and that change waits for intents: so it counts as gone before.
+    /// Whether the acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the
+    /// transition that removes it has ended, and that transition waits for intents, so the node must count as
+    /// gone earlier.
     fn is_gone(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
         let stays = |slot| {
             let (places, index) =
@@ -137,7 +138,7 @@ impl Environment {
         }
         let timing = &mut entry.timing;
         timing.ballot = timing.ballot.max(entry.record.promised).next(self.config.node.0);
-        // The attempt sets the next time when it ends.
+        // The attempt schedules the next one when it ends.
         (timing.attempts, timing.recover_at) =
             (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
         let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
@@ -207,14 +208,14 @@ impl Coordinator {
 pub(crate) struct RecoveryOp {
     id: TransactionId,
     members: Members,
-    /// That of the entry that it works for.
+    /// The sequence number of the entry being recovered.
     sequence: u64,
     ballot: Ballot,
     proposer: Proposer,
     round: u8,
     /// The nodes that have not replied in this round.
     awaited: Vec<NodeId>,
-    /// A node has not acknowledged the decision.
+    /// Whether some node has failed to acknowledge the decision.
     has_failed: bool,
 }
 
@@ -225,7 +226,7 @@ impl RecoveryOp {
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
     }
 
-    /// Begins `round`, in which `nodes` are sent `step`.
+    /// Starts `round` by sending `step` to `nodes`.
     fn ask(&mut self, cx: &mut Context<'_>, round: u8, nodes: Vec<NodeId>, step: PaxosRequest) -> Action {
         (self.round, self.awaited) = (round, nodes.clone());
         let request = cx.op.request(round);
@@ -264,7 +265,8 @@ impl RecoveryOp {
         if self.round == ANNOUNCING {
             return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
         }
-        // The entry has one write at a time, so the next request to this node waits for the reply to the last.
+        // An entry allows one write at a time, so the next local request waits for the reply to the previous
+        // one.
         if self.awaited.contains(&cx.env.config.node) {
             return Action::Wait;
         }
@@ -298,7 +300,7 @@ impl RecoveryOp {
 }
 
 impl Context<'_> {
-    /// Has `nodes`, which may include this one, delete their records of transaction `id`.
+    /// Asks `nodes`, which may include this one, to delete their records of transaction `id`.
     pub(super) fn forget_transaction(&mut self, id: TransactionId, nodes: impl Iterator<Item = NodeId>) {
         for node in nodes {
             if self.is_self(node) {

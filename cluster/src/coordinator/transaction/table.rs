@@ -1,8 +1,9 @@
 //! The unfinished transactions of a node, shared by its workers.
 //!
-//! An intent protects its keys in two ways. It holds their locks, so that other writers queue behind it. And it is listed by key,
-//! which every validation and every quorum read checks. The locks are released once the transaction is
-//! [in doubt](Timing::in_doubt_at), and do not survive a restart. The listing lasts until the intent is applied or discarded.
+//! An intent protects its keys in two ways. It holds their locks, so that other writers queue behind it. It
+//! is also listed in an index by key, which every validation and every quorum read checks. The locks are
+//! released once the transaction is [in doubt](Timing::in_doubt_at), and do not survive a restart. The index
+//! entries last until the intent is applied or discarded.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,14 +20,14 @@ use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
 use crate::transaction::{Members, Part, TransactionId};
 
-/// Buckets of the filter that spares most reads the table's mutex.
+/// The size of the counting filter that lets most reads skip the table's mutex.
 const FILTER_BUCKETS: usize = 4_096;
 
-/// See the [module](self). A node has one, made by [`TransactionTable::load`].
+/// See the [module](self). Each node has one, created by [`TransactionTable::load`].
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<State>,
-    /// How many intents list a key of each bucket.
+    /// For each bucket, the number of indexed intent keys that hash to it.
     filter: Box<[AtomicU32]>,
 }
 
@@ -39,20 +40,22 @@ pub(super) struct State {
     pub(super) inserted: u64,
 }
 
-/// What a node knows of one transaction.
+/// A node's state for one transaction.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) members: Members,
-    /// As it is on disk.
+    /// The record as stored on disk.
     pub(super) record: TransactionRecord,
     pub(super) intent: Option<HeldIntent>,
     /// How many chunks of the intent may be in the log.
     pub(super) logged_chunks: u32,
-    /// There is at most one at a time, so that the batches of different workers cannot reorder them.
+    /// The write in progress. There is at most one, so that the batches of different workers cannot reorder
+    /// an entry's writes.
     pub(super) write: Option<PendingWrite>,
-    /// Tells this entry from a later one of the same transaction.
+    /// Distinguishes this entry from a later one of the same transaction.
     pub(super) sequence: u64,
-    /// Where the transaction's coordinator learns a decision that this node has acknowledged, even if the entry is gone by then.
+    /// Passes a decision that this node has acknowledged to the local coordinator, even if the entry is gone
+    /// by then.
     pub(super) outcome: Option<Arc<OnceLock<Decision>>>,
     pub(super) timing: Timing,
 }
@@ -62,18 +65,18 @@ pub(super) struct Entry {
 pub(super) struct HeldIntent {
     pub(super) parts: Vec<Part>,
     pub(super) locks: KeyLocks,
-    /// Its encoding, until that is in the log.
+    /// The encoded intent, until it has been written to the log.
     pub(super) unlogged: Option<Vec<u8>>,
 }
 
-/// When an entry needs attention.
+/// The timeouts and recovery state of an entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timing {
-    /// From then on nothing waits for the intent.
+    /// From this time on, operations no longer wait for the intent.
     pub(super) in_doubt_at: MonoMicros,
     pub(super) recover_at: MonoMicros,
     pub(super) attempts: u32,
-    /// The highest ballot that this node has tried or heard of.
+    /// The highest ballot that this node has tried or seen.
     pub(super) ballot: Ballot,
     /// The acceptors are on the other side of a partition. Operations with sloppy quorums then ignore the intent.
     pub(super) is_partitioned: bool,
@@ -106,12 +109,12 @@ impl TransactionTable {
         self.lock().entries.len()
     }
 
-    /// Whether all are finished.
+    /// Whether all transactions are finished.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether an intent is left of a transaction that began under a ring before `epoch`.
+    /// Whether an intent remains from a transaction that began before `epoch`.
     pub(crate) fn has_intent_before(&self, epoch: u64) -> bool {
         self.lock().entries.values().any(|entry| entry.intent.is_some() && entry.members.epoch < epoch)
     }
@@ -120,12 +123,12 @@ impl TransactionTable {
         self.state.lock()
     }
 
-    /// Adds `entry`, and lists the keys of its intent.
+    /// Adds `entry`, and indexes the keys of its intent.
     pub(super) fn insert(&self, state: &mut State, id: TransactionId, mut entry: Entry) {
         state.inserted += 1;
         entry.sequence = state.inserted;
         if let Some(intent) = &entry.intent {
-            // Without locks, a writer has nothing to queue on. It reads the key, and waits that way.
+            // Without locks, a writer has nothing to queue on. It waits by reading the key instead.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.is_validated) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
@@ -155,7 +158,8 @@ impl TransactionTable {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }
 
-    /// Why this node cannot vote on a key that hashes to `key_hash`, if so: [`Reason::Busy`] or [`Reason::InDoubt`].
+    /// The reason, if any, why this node cannot vote on a key that hashes to `key_hash`: [`Reason::Busy`] or
+    /// [`Reason::InDoubt`].
     pub(crate) fn conflict(
         &self,
         key_hash: u64,

@@ -1,4 +1,4 @@
-//! Gossip among as many members as a topology may have: messages stay bounded, and everyone's turn comes.
+//! Gossip at the maximum cluster size: messages stay bounded, and paging covers every member.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn large() -> (Topology, Vec<NodeId>) {
     (topology(ids.iter().copied()), ids.into_iter().map(NodeId).collect())
 }
 
-/// A node that has heard heartbeat `counter` of everyone, and their entries.
+/// A node that has every member's entries, and heartbeat `counter` from each.
 fn knowing(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
     let values = about(1).values();
@@ -66,7 +66,7 @@ fn two_nodes_that_know_nothing_of_each_others_members_come_to_agree() {
         exchanges += 1;
         assert!(exchanges < 400, "all entries of {COUNT} members need about a megabyte");
     }
-    // Of node 1 itself the other knew a heartbeat that it has not made yet.
+    // Exclude node 1, because its peer was set up with a heartbeat that node 1 has not reached yet.
     let others = |gossip: &Gossip| {
         gossip.members.iter().filter(|peer| peer.id != ids[0]).map(Peer::digest).collect::<Vec<_>>()
     };
@@ -86,7 +86,7 @@ fn news_does_not_wait_for_its_page() {
         entries: [Entry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
     nodes[0].learn(&delta, &mut Vec::new());
-    // A page that does not reach the third node.
+    // Use a page that does not include the third node.
     for round in 0..=NEWS_ROUNDS {
         nodes[0].page_at = at + 1;
         let syn = nodes[0].syn();

@@ -1,5 +1,5 @@
-//! Laws: the wire gives back what was put in, hostile bytes are refused, merging is a union, and exchanges converge
-//! whatever is lost, doubled or overtaken.
+//! Property tests: messages round-trip, hostile bytes are rejected, merging is a union, and exchanges
+//! converge despite loss, duplication and reordering.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ fn entry() -> impl Strategy<Value = Entry> {
     })
 }
 
-/// Entries of unknown kinds, whose values are free.
+/// Entries of unknown kinds, whose values are not validated.
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
     prop::collection::vec(entry(), 0..8).prop_map(|mut entries| {
         entries.sort_by_key(|entry| entry.kind);
@@ -163,7 +163,7 @@ proptest! {
             if is_late {
                 continue;
             }
-            // Everything on the way arrives, the last first, and some of it twice.
+            // Deliver all in-flight messages in reverse order, some of them twice.
             while let Some((from, to, message)) = on_the_way.pop() {
                 for _ in 0..=(what % 2) {
                     let (answer, _) = deliver(&mut nodes[to], from, &message, START);
@@ -173,7 +173,7 @@ proptest! {
                 }
             }
         }
-        // A ring of exchanges, twice, takes everything everywhere.
+        // Two passes of exchanges around the ring propagate all state to all nodes.
         for _ in 0..2 {
             (0..5).for_each(|a| { exchange(&mut nodes, a, (a + 1) % 5, START); });
         }

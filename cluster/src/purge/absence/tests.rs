@@ -1,4 +1,4 @@
-//! Claims about absences: who is given up, and above all who is not.
+//! Tests of member expiry: when a member expires, and above all when it must not.
 
 use super::*;
 use crate::ring::RingMember;
@@ -11,7 +11,7 @@ fn ring(nodes: u64, factor: usize) -> Ring {
     Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor)
 }
 
-/// Nodes that hear of each other at once.
+/// A cluster with instantaneous gossip.
 struct World {
     ring: Ring,
     at: MonoMicros,
@@ -51,7 +51,7 @@ impl World {
         others.map(|id| (id, seen(id))).collect()
     }
 
-    /// Lets `time` pass, in steps.
+    /// Advances by `time`, in steps of `STEP`.
     fn run(&mut self, time: Duration) {
         for _ in 0..time.as_secs() / STEP.as_secs() {
             self.at = self.at + STEP;
@@ -76,7 +76,7 @@ impl World {
         self.down.insert(NodeId(id));
     }
 
-    /// A process starts again, with the account it has saved.
+    /// Restarts a node from its persisted downtimes.
     fn start(&mut self, id: u64) {
         let id = NodeId(id);
         self.down.remove(&id);
@@ -183,7 +183,7 @@ fn a_slot_loses_its_next_replica_only_when_it_is_whole_again() {
     world.stop(4);
     world.run(GRACE + 2 * STEP);
     assert_eq!(world.lapsed(), [4]);
-    // It is back with nothing; another one goes before it has been given all.
+    // Node 4 returns empty, and another node goes down before node 4 is repaired.
     world.start(4);
     world.lapsed.clear();
     world.empty.insert(NodeId(4));
@@ -226,7 +226,7 @@ fn accounts_survive_the_trip_and_noise_is_refused() {
         assert!(Absences::new(NodeId(1), Some(&bytes[..cut]), MonoMicros(0)).is_err());
     }
     assert!(Absences::new(NodeId(1), Some(&[9, 0, 0]), MonoMicros(0)).is_err());
-    // Back up: the account says so.
+    // Once the member is up again, it is removed from the persisted record.
     world.start(3);
     world.run(STEP);
     assert_eq!(world.saved[&NodeId(1)], [VERSION, 0, 0]);

@@ -1,4 +1,4 @@
-//! Messages survive the wire, and no bytes hurt the decoder.
+//! Messages round-trip through the wire format, and the decoder never panics.
 
 use crate::repair::work::{LargeKey, WantElements};
 use gyre_storage::tree::{PrefixRange, RangeSum};

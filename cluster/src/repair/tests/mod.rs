@@ -1,4 +1,4 @@
-//! Nodes that have drifted apart become equal, whatever happens meanwhile, and at what price.
+//! Tests that diverged replicas converge despite concurrent writes and faults, and at a bounded cost.
 
 mod messages;
 mod properties;
@@ -17,7 +17,7 @@ use world::{Node, World, ring, scattered, version};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Both nodes of a cluster have `keys` keys.
+/// A two-node cluster in which both nodes have the same `keys` keys.
 fn two_equal(keys: usize) -> World {
     let mut world = World::new(2, 2);
     for n in 0..keys {
@@ -26,7 +26,7 @@ fn two_equal(keys: usize) -> World {
     world
 }
 
-/// The one of two nodes that does not drive.
+/// The node of the pair that is not the initiator.
 fn passive(world: &World) -> u64 {
     let drives = |id: NodeId| world.nodes[&id].core.status(world.now).pairs[0].drives;
     if drives(NodeId(1)) { 2 } else { 1 }
@@ -89,7 +89,8 @@ fn a_node_that_has_nothing_gets_everything_in_steps_of_bounded_size() {
     assert!(compared < 64, "it looks no closer at what one side lacks: {compared}");
 }
 
-/// Rows sent to a node that lacks `keys` which two others have, of which one is met `delay` later than the other.
+/// Counts the rows sent to a node that lacks `keys` keys held by two peers, one of which becomes reachable
+/// `delay` after the other.
 fn rows_for_what_a_node_lacks(keys: u64, delay: Duration) -> u64 {
     let mut world = World::new(3, 3);
     for n in 0..keys {
@@ -107,7 +108,7 @@ fn rows_for_what_a_node_lacks(keys: u64, delay: Duration) -> u64 {
 #[test]
 fn what_a_node_lacks_it_gets_from_one_of_the_others() {
     let keys = 30_000;
-    // Whether they begin together, or one is about to catch up with the other: the whole takes 0.3 s.
+    // The sessions start together, or one nearly catches up with the other. The whole transfer takes 0.3 s.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
         let rows = rows_for_what_a_node_lacks(keys, delay);
         assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} that it lacks, {delay:?} apart");
@@ -180,7 +181,7 @@ fn cells_of_a_counter_go_both_ways() {
     world.put(&[1, 2], "n", b"10", version(1, 1));
     world.node(1).add("n", 71, version(1, 1), 5, version(2, 1));
     world.node(2).add("n", 72, version(1, 1), 6, version(3, 2));
-    // The newer row is on one side, a cell that it lacks on the other.
+    // One side has the newer row, and the other has a cell that the first lacks.
     world.node(1).add("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
     world.run(Duration::from_secs(15));
@@ -209,7 +210,7 @@ fn all_replicas_of_larger_clusters_become_equal() {
     }
     world.run(Duration::from_secs(20));
     world.settle(MINUTE * 10);
-    // A row that came from one peer goes on to the next with the following exchange.
+    // A row received from one peer reaches the next peer in the following session.
     all(&mut world);
     world.settle(MINUTE * 10);
     world.assert_equal();
@@ -235,7 +236,8 @@ fn a_range_that_is_written_all_the_time_does_not_keep_an_exchange_from_ending() 
     world.assert_equal();
 }
 
-/// What was there when the exchange began is on both sides when it counts as verified, whatever is written meanwhile.
+/// Once a slot is verified, both sides hold every row from before the session, regardless of concurrent
+/// writes.
 #[test]
 fn a_verified_time_promises_what_it_says() {
     let mut world = two_equal(500);
@@ -336,7 +338,7 @@ fn a_peer_that_has_restarted_is_not_told_what_its_process_before_held() {
     let mut world = two_equal(3_000);
     all(&mut world);
     world.run(Duration::from_millis(4));
-    // The links are not noticed to have broken; only the session tells.
+    // The broken links go unnoticed; only the process id reveals the restart.
     let passive = passive(&world);
     world.restart(passive);
     world.run(Duration::from_secs(1));
@@ -490,7 +492,7 @@ fn a_node_that_is_no_replica_is_shown_nothing_and_a_changed_ring_ends_exchanges(
         let replicas = world.replicas(&key);
         world.put(&replicas[..1], &key, b"v", version(1_000, 1));
     }
-    // One node thinks that it is a replica of everything.
+    // One node's ring makes it a replica of every slot.
     let grown = ring(4, 4);
     world.use_ring(1, &grown);
     all(&mut world);
@@ -520,7 +522,7 @@ fn without_an_interval_only_what_is_asked_for_is_compared() {
     assert_eq!(world.messages, 0);
     let mut one = SlotSet::default();
     one.insert(77);
-    // The node that does not drive has the other do it.
+    // The responder asks the initiator to start the session.
     let passive = passive(&world);
     assert_eq!(world.node(passive).core.request(&one), 1);
     world.settle(MINUTE);

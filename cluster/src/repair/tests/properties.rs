@@ -1,4 +1,5 @@
-//! Whatever two nodes hold, and however it is cut into steps, an exchange leaves both with the union.
+//! Property test: an anti-entropy session leaves both nodes with the union of their rows, for any data and
+//! any division into steps.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use proptest::prelude::*;
 use super::world::{World, scattered, version};
 use crate::node::NodeId;
 
-/// Which messages are lost.
+/// Message loss patterns, by message number.
 const LOSSES: [fn(u64) -> bool; 5] = [
     |_| false,
     |n| scattered(n) % 53 == 2,
@@ -17,7 +18,8 @@ const LOSSES: [fn(u64) -> bool; 5] = [
     |n| scattered(n) % 67 == 5,
 ];
 
-/// A write: where (bit 0 and 1 for the nodes), which key, what (0 delete, 1 set, 2.. add), its clock.
+/// A write: the nodes (bits 0 and 1), the key, the operation (0 delete, 1 set, 2 and up increment), and the
+/// timestamp.
 type Write = (u8, u8, u8, u64);
 
 fn write(world: &mut World, (nodes, key, kind, clock): Write) {
@@ -29,7 +31,7 @@ fn write(world: &mut World, (nodes, key, kind, clock): Write) {
             0 => world.node(node).delete(&key, stamp),
             1 => world.node(node).put(&key, &clock.to_le_bytes(), stamp),
             actor => {
-                // Nobody adds to a register before it is stamped.
+                // An increment is always newer than the register that it is based on.
                 let stamp = version(clock + 6, u64::from(actor));
                 world.node(node).add(&key, u64::from(actor), base, 1, stamp);
             }

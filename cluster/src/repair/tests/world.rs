@@ -1,4 +1,4 @@
-//! A few nodes with real stores and a network that takes its time.
+//! A test cluster with real stores and a simulated network with latency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use crate::repair::{Effect, Moved, Repair, RepairConfig, Trouble, Verified, Work
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, UnixMillis};
 
-/// What a message takes.
+/// Message latency, in microseconds.
 const LATENCY: u64 = 500;
-/// What a step takes.
+/// Duration of a step, in microseconds.
 const STEP: u64 = 200;
-/// Time 0 of the monotonic clock.
+/// The wall clock when the monotonic clock is 0.
 const WALL_MS: u64 = 1_000_000;
 
 pub(super) struct Node {
     pub(super) store: Store,
     pub(super) core: Repair,
     pub(super) clock: HybridClock,
-    /// Exchanges that it drove and that have ended.
+    /// Ended sessions that this node initiated.
     pub(super) ended: Vec<(NodeId, Moved, Option<Trouble>)>,
     pub(super) forgotten: usize,
     pub(super) saved: Option<Vec<u8>>,
@@ -44,12 +44,12 @@ pub(super) struct World {
     pub(super) nodes: BTreeMap<NodeId, Node>,
     events: BTreeMap<(u64, u64), Event>,
     count: u64,
-    /// Bytes of messages sent, and how many.
+    /// Total size and number of the messages sent.
     pub(super) bytes: u64,
     pub(super) messages: u64,
-    /// Nodes that are cut off.
+    /// Nodes that are partitioned from the rest.
     pub(super) down: Vec<NodeId>,
-    /// Messages with these numbers are lost.
+    /// Selects the messages to drop, by message number.
     pub(super) loses: fn(u64) -> bool,
     /// Called before each step of work.
     pub(super) before_work: Option<BeforeWork>,
@@ -68,7 +68,7 @@ pub(super) fn version(clock: u64, node: u64) -> Version {
     Version { hlc: Hlc::from_millis(clock), node }
 }
 
-/// Numbers of messages in no order, so that losses meet every step.
+/// Scrambles message numbers, so that losses hit every kind of step.
 pub(super) fn scattered(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
 }
@@ -116,7 +116,7 @@ impl World {
         self.ring.replicas(slot).iter().map(|id| id.0).collect()
     }
 
-    /// Restarts a node's core with what it has saved.
+    /// Restarts a node's core from its persisted state.
     pub(super) fn restart(&mut self, id: u64) {
         let (ring, now) = (Arc::clone(&self.ring), self.now);
         let node = self.node(id);
@@ -133,7 +133,7 @@ impl World {
         self.perform(NodeId(id), effects);
     }
 
-    /// Lets time pass.
+    /// Advances the simulation by `time`.
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         let mut step_at = self.now;
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until nothing is under way or wanted, for so long at most.
+    /// Runs until no session is running or requested. Panics if that takes longer than `most`.
     pub(super) fn settle(&mut self, most: Duration) {
         let end = self.now + most;
         self.run(Duration::from_millis(100));
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// All that any exchange has moved so far.
+    /// The total transfer statistics of all ended sessions.
     pub(super) fn moved(&self) -> Moved {
         let mut total = Moved::default();
         for (_, moved, _) in self.nodes.values().flat_map(|node| &node.ended) {
@@ -289,7 +289,7 @@ impl World {
             let mut states = self.ring.replicas(slot).iter().map(|id| {
                 let store = &self.nodes[id].store;
                 let states = store.key_states(range, usize::MAX).unwrap().states;
-                // A void cell that only one side knows may be the newest row.
+                // Ignore the newest version: it may belong to a superseded cell that only one side has.
                 let states: Vec<_> =
                     states.iter().map(|state| (state.hash, state.digest, state.is_live)).collect();
                 (store.tree_sums(&[range]).unwrap(), states)
@@ -299,7 +299,7 @@ impl World {
         }
     }
 
-    /// As of when `node` and all other replicas of `slot` agree, as `node` has saved it.
+    /// The persisted time as of which `node` is in sync with all other replicas of `slot`.
     pub(super) fn verified(&self, node: u64, slot: Slot) -> Hlc {
         let core = &self.nodes[&NodeId(node)].core;
         core.verified().slot(&self.ring, NodeId(node), slot).unwrap().before()
@@ -344,7 +344,7 @@ impl Node {
         self.put_row(&Row { key, cell: Cell::Counter { actor }, version, expiry: None, body });
     }
 
-    /// These are members of a set from now on, or not.
+    /// Adds `members` to a set, or removes them.
     pub(super) fn put_members(
         &self,
         key: &str,
@@ -372,7 +372,7 @@ impl Node {
         self.store.read(KeyRef::new(0, key.as_bytes())).unwrap()
     }
 
-    /// Notes that somebody misses a row, and that there is no room for a hint.
+    /// Records a missed row for which there is no hint space, which marks the slot for repair.
     pub(super) fn drop_hint(&self, key: &str, version: Version) {
         let mut batch = self.store.batch();
         batch.drop_hint(KeyRef::new(0, key.as_bytes()), version);

@@ -1,4 +1,5 @@
-//! After the decision to commit: the rows reach every replica, and the transaction is forgotten.
+//! The apply phase: after the decision to commit, delivers the rows to every replica and then forgets the
+//! transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,16 +16,16 @@ use crate::outcome::Outcome;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, PaxosRequest};
 
-/// A participant that has not prepared this long after the decision may be waiting for a lock, and later transactions of this node for
-/// it. It is told to stop, and sent the rows.
+/// A participant that has not prepared this long after the decision may be waiting for a lock, and blocking
+/// this node's later transactions. The coordinator cancels its prepare and sends it the rows.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The requests to store rows that one node has not replied to.
+/// The outstanding requests to one node to store rows.
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
-    /// How many there are of each round.
+    /// The number of outstanding requests in each round.
     outstanding: BTreeMap<u8, usize>,
-    /// The round of the latest.
+    /// The round of the latest request.
     round: u8,
     /// Whether the node has failed to store a row.
     has_failed: bool,
@@ -54,14 +55,14 @@ impl Repairs {
 }
 
 impl CommitOp {
-    /// The transaction is committed.
+    /// Starts the apply phase of a committed transaction.
     pub(super) fn committed(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
         let here = cx.env.config.node;
         if self.members.is_some()
             && self.participants.get(&here).is_none_or(|own| *own == Participant::Rejected)
         {
-            // This node's entry has nothing but the locks.
+            // This node's entry holds only the locks.
             cx.env.cancel(cx.shell, cx.now.mono, self.id);
         }
         let mut others = BTreeSet::new();
@@ -91,7 +92,7 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Sends participant `node` what it needs in its present state: the decision, or the rows.
+    /// Sends the participant `node` the decision or the rows, depending on its state.
     pub(super) fn deliver(&mut self, cx: &mut Context<'_>, node: NodeId) {
         match self.participants.get(&node) {
             Some(Participant::Prepared) => {
@@ -112,7 +113,8 @@ impl CommitOp {
         }
     }
 
-    /// Sends `node` the rows of the keys that it is a participant for, or of those that it is only a contact for.
+    /// Sends `node` the rows of the keys for which it is a participant or, without `is_participant`, only a
+    /// contact.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let repairs = self.repairs.entry(node).or_default();
         for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
@@ -139,8 +141,8 @@ impl CommitOp {
         }
     }
 
-    /// A node has stored rows that it was sent, or has not. The quorums are checked only after its last reply: doing so for each would
-    /// take time quadratic in the number of keys.
+    /// Handles a node's reply to rows that it was sent. The quorums are checked only after its last reply,
+    /// because checking after each would take time quadratic in the number of keys.
     pub(super) fn repaired(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
         let node = response.from;
         let Some(repairs) = self.repairs.get_mut(&node) else { return Action::Wait };
@@ -163,7 +165,7 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Repeats the decision where it was not taken, and gives up on participants that are slow to prepare.
+    /// Resends the decision to participants that were busy, and cancels those that are slow to prepare.
     pub(super) fn hurry(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
         let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
         for (node, participant) in self.participants.clone() {
@@ -207,7 +209,8 @@ impl CommitOp {
         Action::Wait
     }
 
-    /// Leaves hints for the replicas that may lack rows, and has the records deleted unless a counted participant may still need them.
+    /// Stores hints for the replicas that may lack rows, and deletes the transaction records unless a counted
+    /// participant may still need them.
     pub(super) fn wind_up(&self, cx: &mut Context<'_>) {
         self.leave_hints(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);
@@ -218,7 +221,7 @@ impl CommitOp {
         }
     }
 
-    /// Has a node that has the rows of a key keep a hint for each replica that may not.
+    /// For each replica that may lack a key's rows, stores a hint on a node that has them.
     fn leave_hints(&self, cx: &mut Context<'_>) {
         let here = cx.env.config.node;
         for (part, Target { replicas, written, .. }) in self.writes() {

@@ -1,4 +1,4 @@
-//! The coordinator's way to the decision: prepare, and ballot zero of Paxos.
+//! The prepare phase and ballot zero of Paxos, on the coordinator.
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Whether a majority that validates the keys may know less than a read at the read level.
+    /// Whether the majority that validates the keys may lack rows that a read at the read level would return.
     fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.targets).any(|(part, target)| {
@@ -74,7 +74,8 @@ impl CommitOp {
         parts.filter(move |(_, target)| target.place_of(node).is_some()).map(|(part, _)| part)
     }
 
-    /// The acceptors are the replicas of one key: if possible of one that this node has, since its vote saves a round.
+    /// Chooses the replicas of one key as the acceptors. Prefers a key that this node replicates, since the
+    /// local vote saves a round.
     fn choose_members(&self, cx: &Context<'_>) -> Option<Members> {
         let here = cx.env.config.node;
         self.writes().find(|(_, target)| target.participants != 0)?;
@@ -130,7 +131,7 @@ impl CommitOp {
                 Participant::Applied
             }
             (Participant::Voting, VOTING, _) => Participant::Prepared,
-            // It is writing for a recovery. The decision is sent again at the next poll.
+            // The participant is busy with a write for a recovery. The next poll resends the decision.
             (Participant::Applying, DECIDING, Content::Refused(Reason::Busy)) => {
                 self.participants.insert(node, Participant::Prepared);
                 return;
@@ -179,7 +180,8 @@ impl CommitOp {
         }
     }
 
-    /// Stops waiting for nodes that have fallen silent: a retry or a recovery can do without them. Their replies still count.
+    /// Stops waiting for unresponsive nodes, since a retry or a recovery can proceed without them. Their late
+    /// replies still count.
     pub(super) fn skip_silent(&mut self, cx: &Context<'_>) {
         let is_silent = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
         for (node, participant) in
@@ -214,7 +216,7 @@ impl CommitOp {
         let Some(members) = &self.members else { return self.committed(cx) };
         let here = cx.env.config.node;
         self.phase = Phase::Persisting;
-        // An acceptor that is no participant has a full or failed store.
+        // An acceptor that is not a participant has a full or failed store.
         let is_voting =
             |own: &Participant| *own == Participant::Prepared || members.acceptors.contains(&here);
         if !self.participants.get(&here).is_some_and(is_voting) {
@@ -233,7 +235,7 @@ impl CommitOp {
         }
     }
 
-    /// This node has persisted its intent and its vote, or has not.
+    /// Handles the result of persisting this node's intent and vote.
     pub(super) fn persisted(&mut self, cx: &mut Context<'_>, content: &Content) -> Action {
         match (content, self.learned.get()) {
             (Content::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
@@ -247,9 +249,9 @@ impl CommitOp {
             (Content::Voted(reply @ (PaxosReply::Accepted(_) | PaxosReply::Abstained)), None) => {
                 self.propose(cx, Some(*reply))
             }
-            // After a failed write the vote may be on the disk or not.
+            // After a failed write, the vote may or may not be on disk.
             (Content::Refused(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
-            // A recovery has come first, and this node has not voted.
+            // A recovery came first, and this node has not voted.
             _ => self.retry_fresh(cx),
         }
     }
@@ -285,7 +287,8 @@ impl CommitOp {
 
     pub(super) fn advance_proposing(&mut self, cx: &mut Context<'_>) -> Action {
         let Phase::Proposing(proposer) = &mut self.phase else { unreachable!("it is proposing") };
-        // What this node has acknowledged comes first: afterwards the records may be deleted, and other nodes presume an abort.
+        // A decision that this node has acknowledged takes precedence: after that the records may be deleted,
+        // and other nodes presume an abort.
         match self.learned.get().map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision)) {
             NextStep::Decided(Decision::Commit) => self.committed(cx),
             // Records are deleted without the acknowledgement of a node that is outside the ring.
@@ -302,7 +305,7 @@ impl CommitOp {
         }
     }
 
-    /// The transaction will not commit: all intents are discarded, and all locks released.
+    /// Aborts the transaction: discards all intents and releases all locks.
     pub(super) fn cancel(&mut self, cx: &mut Context<'_>) {
         debug_assert_ne!(
             self.learned.get(),
