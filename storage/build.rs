@@ -1,4 +1,4 @@
-//! Compiles the memtable of the rows against the headers of RocksDB, which `librocksdb-sys` brings.
+//! Compiles the custom row memtable against the RocksDB headers bundled with `librocksdb-sys`.
 
 fn main() {
     #[cfg(feature = "rocksdb")]
@@ -20,7 +20,7 @@ fn memtable() {
         .file(format!("{SOURCES}/rows.cc"))
         .include(headers.join("include"))
         .include(headers)
-        // As librocksdb-sys compiles the rest, as far as headers ask.
+        // Match the defines with which librocksdb-sys compiles RocksDB, where the headers depend on them.
         .define("NDEBUG", None)
         .define(system, None)
         .define("ROCKSDB_PLATFORM_POSIX", None)
@@ -28,12 +28,12 @@ fn memtable() {
         .define("HAVE_ALIGNED_NEW", None)
         .define("HAVE_UINT128_EXTENSION", None)
         .flag_if_supported("-Wno-unused-parameter")
-        // If the headers have changed, the first error says so.
+        // Stop at the first error, which is the informative one if the headers have changed.
         .flag_if_supported("-Wfatal-errors")
         .cargo_metadata(false)
         .compile("gyre_memtable");
     let out = std::env::var("OUT_DIR").expect("cargo sets it");
     println!("cargo::rustc-link-search=native={out}");
-    // It registers itself when the program starts: nothing refers to it.
+    // Link the whole archive: the memtable registers itself at startup, and no symbol refers to it.
     println!("cargo::rustc-link-lib=static:+whole-archive,-bundle=gyre_memtable");
 }

@@ -1,4 +1,4 @@
-//! What the store costs: commits, cached reads, reads from the memtable and from the block cache, scans.
+//! Benchmarks of the store: commits, row cache reads, memtable and block cache reads, and scans.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads]`
 #![allow(clippy::indexing_slicing, reason = "a benchmark that is wrong may stop")]
@@ -133,7 +133,7 @@ fn commits(store: &Store, thread: u64, time: Duration, batch_rows: u64) -> u64 {
     let mut random = Random(0x9e37_79b9 + thread);
     let mut batch = store.batch();
     let (began, mut rows) = (Instant::now(), 0);
-    // Versions rise over the runs of the program's one process; each thread is a coordinator.
+    // Versions increase across the runs within this process. Each thread acts as a coordinator.
     let start = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
     while began.elapsed() < time {
         for _ in 0..batch_rows {
@@ -238,7 +238,7 @@ fn scan_all(store: &Store, keys_max: usize, pages_max: usize) -> u64 {
     keys
 }
 
-/// Processor time of this process, user and system, from /proc (ticks of ten milliseconds).
+/// User and system CPU time of this process, from /proc (in ticks of 10 ms).
 fn cpu_nanos() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();

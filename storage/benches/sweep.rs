@@ -1,4 +1,5 @@
-//! What sweeping costs: by how much is due, whatever else there is; and the space it gives back.
+//! Benchmark of the expiry sweeper: its cost by the number of expired keys, with and without unexpired ones,
+//! and the space that it reclaims.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench sweep`
 
@@ -8,14 +9,14 @@ use gyre_storage::{
     Body, Cell, FsyncPolicy, Hlc, KeyRef, Row, Store, StoreOptions, SweepPass, UnixMillis, Version,
 };
 
-/// Entries a step, as the server takes them.
+/// Entries per step, as in the server.
 const STEP: usize = 64;
 const VALUE_BYTES: usize = 256;
 const SOON: UnixMillis = UnixMillis(1_000);
 const LATE: UnixMillis = UnixMillis(1_000_000);
 
 fn main() {
-    // The harness is asked whether it runs at all.
+    // With `--test`, only check that the benchmark runs.
     if std::env::args().any(|argument| argument == "--test") {
         return case(1_000, 1_000);
     }

@@ -1,9 +1,10 @@
-//! What Merkle trees cost: bytes, building them from nothing, hashing what is dirty, commits while that goes on.
+//! Benchmarks of the Merkle trees: size, initial build, rehashing dirty segments, and commit throughput
+//! during hashing.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench tree -- [seconds] [all | size | commits]`
 //!
-//! A million keys spread over the ring are what a small node has (61 keys in a slot); a million keys in sixteen slots are
-//! a sample, 16 of 16,384 slots, of a node with a thousand million keys.
+//! A million keys spread over the ring model a small node (61 keys per slot). A million keys in 16 of the
+//! 16,384 slots are a sample of a node with a billion keys.
 #![allow(clippy::indexing_slicing, reason = "a benchmark that is wrong may stop")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,7 @@ const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 64;
 const BATCH: usize = 16;
 const SEGMENTS: u64 = SLOTS as u64 * 16;
-/// What a node hashes in a second if every segment gets dirty in each `repair-interval`.
+/// Segments hashed per second if every segment becomes dirty once per `repair-interval`.
 const SEGMENTS_PER_SECOND: u64 = SEGMENTS / 600;
 
 struct Random(u64);
@@ -40,7 +41,7 @@ fn spread(number: u64) -> Vec<u8> {
     format!("key:{number:012}").into_bytes()
 }
 
-/// Keys of the same length, by their tags in sixteen slots.
+/// Keys of the same length as `spread`'s, confined to 16 slots by hash tags.
 fn crowded(number: u64) -> Vec<u8> {
     format!("{{{:02}}}:{:011}", number % 16, number / 16).into_bytes()
 }
@@ -103,7 +104,7 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
         share(user),
         share(rows)
     );
-    // Every slot with keys is stale after this, and nothing else has changed.
+    // This makes every non-empty slot stale and changes nothing else.
     store.set_horizons(&[Version { hlc: Hlc(1), node: 0 }]).expect("a horizon");
     let before = store.tree_stats();
     timed("build from nothing, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
@@ -140,7 +141,8 @@ fn sixteenths(slot: Slot) -> impl Iterator<Item = PrefixRange> {
     })
 }
 
-/// Overwrites random keys at full speed on one thread while another hashes: not, as fast as needed, as fast as it can.
+/// Overwrites random keys at full speed on one thread, while another hashes at three rates: not at all, as
+/// fast as required, and as fast as possible.
 fn commits_beside_hashing(time: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());

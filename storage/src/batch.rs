@@ -1,4 +1,5 @@
-//! Batches: the rows of one turn, encoded once, in the form RocksDB writes to its log.
+//! Write batches: the rows of one event-loop iteration, encoded once, in the format of RocksDB's write-ahead
+//! log.
 //!
 //! ```text
 //! sequence u64 (zero; RocksDB fills it in) | count u32 LE
@@ -7,7 +8,8 @@
 //!           0 | varint | key                                       a deletion in the row family
 //!           4 | family varint | varint | key }                     a deletion in another family
 //! ```
-//! This is the representation of `rocksdb::WriteBatch` (db/write_batch.cc), so that engine takes it as it is.
+//! This is the representation of `rocksdb::WriteBatch` (db/write_batch.cc), so RocksDB accepts it without
+//! conversion.
 
 mod changes;
 
@@ -27,7 +29,7 @@ use crate::version::{Hlc, Version};
 
 pub(crate) use changes::changes;
 
-/// What a batch keeps allocated when it is cleared.
+/// Maximum capacity that each buffer retains when the batch is cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 const HEADER_BYTES: usize = 12;
 const TAG_PUT: u8 = 1;
@@ -35,15 +37,15 @@ const TAG_PUT_FAMILY: u8 = 5;
 const TAG_DELETE: u8 = 0;
 const TAG_DELETE_FAMILY: u8 = 4;
 
-/// Where a row of the batch stands in its bytes.
+/// The offsets of a staged row within the batch's buffers.
 #[derive(Clone, Copy, Debug)]
 struct Staged {
     hash: u64,
     is_known: bool,
     begun: Begun,
-    /// It stands among the patches.
+    /// Whether the offsets refer to `patches` instead of `data`.
     is_patch: bool,
-    /// Where what the engine gets of it begins.
+    /// Offset in `data` of the row's first engine operation.
     at: usize,
     key_at: usize,
     key_end: usize,
@@ -51,49 +53,49 @@ struct Staged {
     end: usize,
 }
 
-/// A hint of the batch, for the book that is kept of them.
+/// A hint in the batch, summarized for the in-memory hint accounting.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StagedHint {
     pub(crate) target: u64,
-    /// The hash of its key.
+    /// Hash of the hinted key.
     pub(crate) hash: u64,
     pub(crate) key_len: usize,
     pub(crate) missed: Hlc,
 }
 
-/// A row of a batch, encoded.
+/// An encoded row of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StagedRow<'a> {
-    /// The hash of its key.
+    /// Hash of the row's key.
     pub(crate) hash: u64,
-    /// What the cache knew when it began.
+    /// The cache state recorded by [`RowCache::begin`].
     pub(crate) begun: Begun,
-    /// Its row key.
+    /// The encoded row key.
     pub(crate) key: &'a [u8],
-    /// Its row value.
+    /// The encoded row value.
     pub(crate) value: &'a [u8],
 }
 
-/// Rows to be committed together. A worker owns one and reuses it turn after turn.
+/// Rows to commit atomically. Each worker owns one batch and reuses it in every event-loop iteration.
 #[derive(Debug)]
 pub struct Batch {
     data: Vec<u8>,
-    /// Long strings, which are stored in parts beside their rows.
+    /// Long strings, which are stored in parts next to their rows.
     long: Vec<LongString>,
     staged: Vec<Staged>,
-    /// Patches as the cache takes them in: the engine gets their elements.
+    /// Encoded element patches, for the row cache. The engine receives one row per element instead.
     patches: Vec<u8>,
-    /// The position prefixes of rows deleted.
+    /// The position prefixes of deleted rows.
     deleted: Vec<u32>,
     hints: Vec<StagedHint>,
-    /// How many hints there was no room for.
+    /// Number of hints dropped for lack of capacity.
     hints_dropped: u64,
-    /// Slots that are marked.
+    /// Slots marked for repair.
     marks: Vec<Slot>,
     count: u32,
     newest: Hlc,
     actor: Option<u64>,
-    /// Where cache entries are put together, so that a commit allocates nothing else.
+    /// Buffer for building cache entries, so that a commit allocates only the entries themselves.
     scratch: Vec<u8>,
 }
 
@@ -117,25 +119,25 @@ impl Default for Batch {
 }
 
 impl Batch {
-    /// The hashes of the keys of its rows.
+    /// The key hashes of the staged rows.
     pub fn hashes(&self) -> impl Iterator<Item = u64> {
         self.staged.iter().map(|staged| staged.hash)
     }
 
-    /// Adds `row`, and its entry in the expiry index if it, or one of its siblings, expires and is not swept. An older string of the same
-    /// key that was added just before goes.
+    /// Adds `row`. Also adds an expiry index entry if the row or one of its siblings has an expiry and has
+    /// not been swept. If the previous row is an older string of the same key, that row is removed.
     pub fn push(&mut self, row: &Row<'_>) {
         self.stage(row);
         self.push_string(row, |string| Arc::new(string.to_vec()));
     }
 
-    /// As [`Batch::push`], of a row whose string is `string`, so that a long one is not copied.
+    /// Like [`Batch::push`], but shares the row's value through `string`, so that a long value is not copied.
     pub fn push_shared(&mut self, row: &Row<'_>, string: SharedString) {
         self.stage(row);
         self.push_string(row, |_| string);
     }
 
-    /// Sees to it that the string of `row` is stored if that has no room for it.
+    /// Queues the value of `row` to be stored in parts if it is too long to store inline.
     fn push_string(&mut self, row: &Row<'_>, share: impl FnOnce(&[u8]) -> SharedString) {
         if let Body::Value(string) = row.body
             && is_in_parts(row, string)
@@ -145,14 +147,14 @@ impl Batch {
         }
     }
 
-    /// Takes the last row out again if `row` is a newer string of the same key. Nobody could ever see it, and a key that everybody sets
-    /// costs a row a turn.
+    /// Write coalescing: removes the last row if `row` is a newer string of the same key. No reader could
+    /// observe the older row, and a hot key then costs one row per event-loop iteration.
     fn drop_superseded(&mut self, row: &Row<'_>, hash: u64) {
         let Some(last) = self.staged.last().filter(|last| last.hash == hash && row.cell == Cell::Register)
         else {
             return;
         };
-        // Else more belongs to it: an entry in the expiry index, a hint, parts.
+        // Otherwise other entries depend on the row: an expiry index entry, a hint, or parts.
         let is_alone = !last.is_patch && last.end == self.data.len() && self.long.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
@@ -191,13 +193,13 @@ impl Batch {
         put_entry(&mut self.data, row)
     }
 
-    /// Where staged rows of this kind stand.
+    /// The buffer that holds staged rows of this kind.
     fn bytes_of(&self, is_patch: bool) -> &[u8] {
         if is_patch { &self.patches } else { &self.data }
     }
 
-    /// Puts `swept` in the place of the row of its version, and its entry in the expiry index if there is more to sweep
-    /// later. The row is not among those of [`Batch::staged`]: the cache is told otherwise.
+    /// Overwrites the row of the same version with `swept`, and adds an expiry index entry if a later sweep
+    /// is needed. [`Batch::staged`] does not return the row, because the cache is updated separately.
     pub(crate) fn sweep(&mut self, swept: &Row<'_>) {
         self.data.push(TAG_PUT);
         put_varint(&mut self.data, row_key_bytes(swept));
@@ -215,7 +217,8 @@ impl Batch {
         put_varint(&mut self.data, 0);
     }
 
-    /// Adds a hint: node `target` misses a row of `key` of clock `missed`. Replaces an earlier hint of that key.
+    /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. Replaces an earlier
+    /// hint for that key.
     pub(crate) fn hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, stamp: u64) {
         self.open_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
@@ -224,43 +227,44 @@ impl Batch {
         self.hints.push(StagedHint { target, hash: key.hash64(), key_len: key.key.len(), missed });
     }
 
-    /// Adds that a hint of `key` was dropped: its slot is marked for repair.
+    /// Records that a hint for `key` was dropped, and marks the key's slot for repair.
     pub fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
         self.mark(key.slot(), missed.hlc);
         self.hints_dropped += 1;
     }
 
-    /// Adds a mark of `slot`: some node misses a row of it up to clock `missed`, and no hint says which.
+    /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed`, and no hint
+    /// identifies the key.
     pub(crate) fn mark(&mut self, slot: Slot, missed: Hlc) {
         self.put_meta(&hints::mark_name(slot), &missed.0.to_be_bytes());
         self.marks.push(slot);
     }
 
-    /// How many rows it has.
+    /// Number of staged rows.
     #[must_use]
     pub fn len(&self) -> usize {
         self.staged.len()
     }
 
-    /// How many bytes a commit writes to the log, about.
+    /// Approximate number of bytes that a commit writes to the log.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.data.len() + self.long.iter().map(|long| long.bytes().len()).sum::<usize>()
     }
 
-    /// The parts of long strings, each a batch of its own to be written before this one: a reader that sees a row sees all its
-    /// parts, and no single write keeps others waiting for long.
+    /// One encoded batch per part of a long string. These are written before this batch, so a reader that
+    /// sees a row sees all its parts, and no single write blocks other writers for long.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         self.long.iter().flat_map(LongString::parts)
     }
 
-    /// Whether nothing was added.
+    /// Whether the batch contains no operations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Forgets everything; keeps a bounded part of the memory.
+    /// Empties the batch, retaining a bounded amount of capacity.
     pub fn clear(&mut self) {
         self.data.truncate(HEADER_BYTES);
         self.data.shrink_to(RETAINED_BYTES_MAX);
@@ -290,8 +294,8 @@ impl Batch {
         }
     }
 
-    /// Names the actor of this process. If the disk has no room for the batch, the store keeps the counter and sibling rows of
-    /// that actor, and writes them when there is room.
+    /// Sets the actor ID of this process. If the batch is rejected because the disk is full, the store
+    /// retains that actor's counter and sibling rows and writes them once space is available.
     #[must_use]
     pub fn of_actor(mut self, actor: u64) -> Batch {
         self.actor = Some(actor);
@@ -302,7 +306,7 @@ impl Batch {
         self.actor
     }
 
-    /// Adds a document to the meta family.
+    /// Adds a metadata record to the meta column family.
     pub(crate) fn put_meta(&mut self, name: &str, bytes: &[u8]) {
         self.put(Family::Meta, name.as_bytes(), bytes);
     }
@@ -321,7 +325,7 @@ impl Batch {
         self.count += 1;
     }
 
-    /// Adds an entry.
+    /// Adds a put of an entry.
     pub(crate) fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.open_put(family, key.len());
         self.data.extend_from_slice(key);
@@ -338,27 +342,27 @@ impl Batch {
         put.chain(self.deleted.iter().copied())
     }
 
-    /// The hints added.
+    /// The hints in this batch.
     pub(crate) fn hints(&self) -> &[StagedHint] {
         &self.hints
     }
 
-    /// How many hints there was no room for.
+    /// Number of hints dropped for lack of capacity.
     pub(crate) fn hints_dropped(&self) -> u64 {
         self.hints_dropped
     }
 
-    /// The slots that are marked.
+    /// The slots marked for repair.
     pub(crate) fn marks(&self) -> &[Slot] {
         &self.marks
     }
 
-    /// The greatest clock of any row pushed.
+    /// The highest timestamp of any pushed row.
     pub(crate) fn newest(&self) -> Hlc {
         self.newest
     }
 
-    /// Fills the header in and gives the whole encoding.
+    /// Fills in the header and returns the encoded batch.
     pub(crate) fn encoded(&mut self) -> &[u8] {
         if let Some(count) = self.data.get_mut(8..HEADER_BYTES) {
             count.copy_from_slice(&self.count.to_le_bytes());
@@ -366,7 +370,7 @@ impl Batch {
         &self.data
     }
 
-    /// Begins each row in `cache`.
+    /// Registers each row in `cache` as in flight.
     pub(crate) fn begin(&mut self, cache: &RowCache) {
         for staged in &mut self.staged {
             staged.is_known = cache.knows(staged.hash);
@@ -376,12 +380,12 @@ impl Batch {
         }
     }
 
-    /// Ends each row in `cache` that was begun: none was written.
+    /// Reverts [`Batch::begin`] when none of the rows was written.
     pub(crate) fn abandon(&self, cache: &RowCache) {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }
 
-    /// Working memory, and the rows as they were encoded, some at a time.
+    /// Returns the scratch buffer and the encoded rows, in groups of `at_a_time`.
     pub(crate) fn staged(
         &mut self,
         at_a_time: usize,
@@ -404,10 +408,10 @@ impl Batch {
     }
 }
 
-/// A long string that others hold on to, too.
+/// A reference-counted long string.
 pub type SharedString = Arc<dyn AsRef<[u8]> + Send + Sync>;
 
-/// The string of a row that has no room for it.
+/// A string that is too long to store inline in its row.
 struct LongString {
     db: u8,
     key: Vec<u8>,
@@ -420,7 +424,7 @@ impl LongString {
         (*self.string).as_ref()
     }
 
-    /// A batch for each of its parts, made as it is asked for.
+    /// One batch per part, encoded lazily.
     fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         let (key, body) = (KeyRef::new(self.db, &self.key), Body::Value(self.bytes()));
         let row = Row { key, cell: Cell::Register, version: self.version, expiry: None, body };
@@ -434,7 +438,7 @@ impl fmt::Debug for LongString {
     }
 }
 
-/// A batch of nothing but part `index` of the string of `row`.
+/// Encodes a batch that contains only part `index` of the string of `row`.
 fn encode_part(row: &Row<'_>, index: u32, part: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
     put_part_key(&mut key, row, index);
@@ -449,7 +453,8 @@ fn encode_part(row: &Row<'_>, index: u32, part: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Appends the lengths, the key and the value of `row`. Answers where key and value begin and end.
+/// Appends the length-prefixed key and value of `row`. Returns the start and end offsets of the key and of
+/// the value.
 fn put_entry(out: &mut Vec<u8>, row: &Row<'_>) -> [usize; 4] {
     let (key_len, value_len) = (row_key_bytes(row), row_value_bytes(row));
     out.reserve(key_len + value_len + 16);

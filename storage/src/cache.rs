@@ -1,36 +1,36 @@
-//! The row cache: the newest record per key, never stale, without a read before a write.
+//! The row cache: a write-through cache of each key's newest record. It is never stale, and a write needs no
+//! read.
 //!
-//! Keys hash to *stripes* (a lock and a table each) and, finer, to *groups* of a stripe. A group counts the rows whose
-//! commit has begun and those that are done, and holds the greatest version ever done (its *mark*).
+//! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
+//! rows whose commit has begun and those that have finished; the others are *in flight*. Its *mark* is the
+//! highest finished version.
 //!
-//! - A commit begins its rows ([`RowCache::begin`]), writes them to the engine, then finishes each
-//!   ([`RowCache::finish`]): raises the mark and, under the stripe's lock, merges the row into the entry, if the key
-//!   has one. An absent key gets an entry only from a register row above the mark while no other row of the group is
-//!   under way: that row is then provably the newest of its key, and it voids every cell of an actor.
-//! - A reader that misses takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the group was
-//!   under way when it took the ticket and none has begun since. What it read is then exactly what the engine has.
+//! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, then finishes
+//!   each ([`RowCache::finish`]): it raises the mark and, under the stripe lock, merges the row into the
+//!   key's entry, if any. A register row creates an entry only if it is above the mark and no other row of
+//!   the group is in flight: it is then provably the key's newest row, and it supersedes all per-actor cells.
+//! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the
+//!   group was in flight when it took the ticket and none has begun since. Its record then equals the
+//!   engine's.
+//! - **Delete.** [`crate::Store::forget`] deletes rows from the engine. It counts as one row, but begins only
+//!   while no row of the group is in flight ([`RowCache::begin_alone`]), so every row it deletes has
+//!   finished. It ends by removing the entry ([`RowCache::remove`]). A reader that may have read the deleted
+//!   rows took its ticket before that end, so its fill is rejected. A row that finishes in between is merged
+//!   into the old entry and removed with it. A redelivered deleted row is not above the mark, so it creates
+//!   no entry.
+//! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
+//!   It follows the delete protocol, but sweeps the entry instead of removing it. Readers see an expired key
+//!   before and after. After a redelivery, the row may be swept in the entry but not in the engine, or the
+//!   reverse, until the next sweep; readers cannot observe this.
+//! - **Absent keys.** A Bloom filter ([`presence`]) tracks which keys the engine may have. A row adds its key
+//!   when it begins, before it is written, so a key that is not in the filter has no visible row, and a
+//!   lookup returns [`Lookup::Absent`] at once. A key's first row, of any cell, is its whole record. It
+//!   creates an entry if no other row of the group was in flight when it began and none has begun since.
 //!
-//! - Forgetting a key ([`crate::Store::forget`] deletes rows from the engine) begins and ends like a row, but begins
-//!   only while no row of the group is under way ([`RowCache::begin_alone`]), so that every row it deletes is finished;
-//!   its end removes the entry ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket
-//!   before the end, so while the forgetting was under way or before it had begun: its fill is refused. A row that is
-//!   finished in between goes into the old entry, which is then removed with it. A deleted row that comes once more
-//!   is not above the mark, so it makes no entry.
+//! So an entry always contains every finished row of its key, and no entry is created without an in-flight
+//! row that a reader may already have seen in the engine. Reads are therefore monotonic.
 //!
-//! - Sweeping a key ([`crate::Store::sweep`] puts a tombstone of the same version in the place of an expired row) goes
-//!   the way of forgetting, but the entry stays and is swept as well. What a reader was shown before and after is the same to
-//!   it, an expired key. A row that is delivered once more may make the engine hold it unswept while the entry is swept, or
-//!   the other way round, until it is swept again: no reader can tell.
-//!
-//! - The cache also knows which keys the engine may have rows of ([`presence`]). A row enters its key there when it
-//!   begins, before it is written, so a key that is not there has no row that anybody can have seen: a reader that misses
-//!   is told at once ([`Lookup::Absent`]). The first row of a key, of whatever cell, is all that the engine has of it, and
-//!   makes an entry if no other row of the group was under way when it began nor has begun since.
-//!
-//! So an entry always holds every finished row of its key, and a key with a row under way that a reader may already
-//! have seen in the engine never gains an entry without that row: what readers see does not go back.
-//!
-//! Eviction is CLOCK per stripe, by bytes.
+//! Eviction uses the CLOCK algorithm per stripe, with a budget in bytes.
 
 mod elements;
 mod entry;
@@ -57,57 +57,57 @@ use crate::record::{Collection, Life, Record, RecordBuilder};
 use crate::row::{Cell, Row};
 use crate::version::Version;
 
-/// What an entry costs beside its bytes: the table's bucket at its usual load, and the allocation's header.
+/// Fixed cost of an entry: its table bucket at the typical load factor, and the allocation header.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// An entry may take up this share of a stripe's budget.
+/// An entry may use at most 1/N of a stripe's budget.
 const ENTRY_SHARE_MAX: usize = 8;
-/// Elements of collections may take as much as everything else together.
+/// Collection elements have a separate budget, as large as the budget for everything else.
 const ELEMENTS_SHARE: usize = 1;
-/// This share of the cache's bytes is for knowing which keys there are.
+/// The Bloom filter gets 1/N of the cache's bytes.
 const PRESENCE_SHARE: usize = 32;
 
-/// How many keys are touched at a time: about as many looks as a processor has under way at once.
+/// Number of keys prefetched at a time: roughly the number of memory loads that a CPU can have outstanding.
 pub const TOUCHED_MAX: usize = 16;
 
 /// The newest record per key, in bounded memory.
 pub(crate) struct RowCache {
     stripes: Box<[Mutex<Stripe>]>,
-    /// By group of stripe.
+    /// The groups of all stripes, ordered by stripe.
     groups: Box<[Group]>,
     presence: Presence,
     absent: AtomicU64,
-    /// Bytes of elements, in all stripes.
+    /// Total bytes of elements in all stripes.
     elements: AtomicUsize,
     elements_max: usize,
     loading: Loading,
-    /// Whether anything is being loaded.
+    /// Whether a large collection is being loaded.
     is_loading: AtomicBool,
 }
 
-/// What is known of a row that has begun.
+/// The cache state at the time a row began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Begun {
-    /// The row is the first of its key.
+    /// Whether the row is the first of its key.
     is_first: bool,
-    /// This many rows of the group had begun then, if all others of them were done.
+    /// The group's `begun` counter, if no other row of the group was in flight.
     alone_at: Option<u64>,
 }
 
-/// What a look into the cache gives.
+/// The result of a cache lookup.
 #[derive(Debug)]
 pub(crate) enum Lookup {
     /// The key's record.
     Hit(Record),
     /// The engine has no row of the key.
     Absent,
-    /// Read the engine, then offer the result with this ticket.
+    /// The caller must read the engine, then pass the result and this ticket to [`RowCache::fill`].
     Miss(MissTicket),
 }
 
 /// The state of a key's group before the engine was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
-    /// Rows begun, if all were done.
+    /// The group's `begun` counter, if no row was in flight.
     quiet_at: Option<u64>,
 }
 
@@ -115,9 +115,9 @@ struct Stripe {
     table: HashTable<Entry>,
     bytes: usize,
     bytes_max: usize,
-    /// Bytes of elements, which count by themselves: one key may have more than a stripe should.
+    /// Bytes of elements. They are accounted separately because one collection may exceed a stripe's budget.
     elements: usize,
-    /// The bucket that eviction looks at next.
+    /// The CLOCK hand: the next bucket that eviction examines.
     hand: usize,
     hits: u64,
     misses: u64,
@@ -125,7 +125,7 @@ struct Stripe {
 
 #[expect(clippy::indexing_slicing, reason = "GroupAt stays below the fixed numbers of stripes and groups")]
 impl RowCache {
-    /// A cache of about `bytes_max` bytes, for a store whose rows are all at or before `mark`.
+    /// Creates a cache of about `bytes_max` bytes for a store that has no version above `mark`.
     pub(crate) fn new(bytes_max: usize, mark: Version) -> RowCache {
         let stripe = || {
             Mutex::new(Stripe {
@@ -150,7 +150,7 @@ impl RowCache {
         }
     }
 
-    /// Looks `key` up.
+    /// Looks up `key`.
     pub(crate) fn get(&self, key: KeyRef<'_>) -> Lookup {
         self.get_hashed(key, key.hash64())
     }
@@ -174,10 +174,10 @@ impl RowCache {
         Lookup::Miss(MissTicket { quiet_at: (begun == group.done.load(Ordering::SeqCst)).then_some(begun) })
     }
 
-    /// Looks the entries of up to [`TOUCHED_MAX`] keys, by their hashes, up for nothing but to have them in the processor's
-    /// cache: looks one after the other each wait for memory three times, these wait together. That takes their locks all at
-    /// once before the first look, since a processor reads nothing ahead across the taking of a lock; those that are not free
-    /// are left out, so nobody waits for anybody.
+    /// Prefetches the entries of up to [`TOUCHED_MAX`] key hashes into the CPU cache. Sequential lookups each
+    /// stall on memory three times; here the stalls overlap. All locks are taken before the first lookup,
+    /// because a CPU does not read ahead across a lock acquisition. Contended stripes are skipped, so the
+    /// call never blocks.
     pub(crate) fn touch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         let mut stripes = [const { None }; TOUCHED_MAX];
         for (stripe, hash) in stripes.iter_mut().zip(hashes.clone()) {
@@ -194,16 +194,18 @@ impl RowCache {
             counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
         };
         let touched = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
-            // Of a key without an entry it will be asked whether it is there at all.
+            // A key without an entry will be looked up in the Bloom filter next.
             sum ^ entry.map_or_else(|| usize::from(self.presence.has(hash)), touch)
         });
         std::hint::black_box(touched);
     }
 
-    /// Offers what the engine holds of `key`, read after `ticket` was taken, and gives what a reader may be shown.
+    /// Offers the engine's `record` of `key`, read after `ticket` was taken. Returns the record that the
+    /// reader must use.
     ///
-    /// That is the entry's record if another reader has filled it meanwhile: the engine's may already have a row
-    /// under way that the entry lacks, and the next reader will be shown the entry.
+    /// If another reader has filled the entry in the meantime, the entry's record is returned. The engine's
+    /// record may include an in-flight row that the entry lacks, and the next reader would then see older
+    /// data.
     pub(crate) fn fill(&self, key: KeyRef<'_>, ticket: MissTicket, record: Record) -> Record {
         self.fill_hashed(key, key.hash64(), ticket, record)
     }
@@ -227,7 +229,8 @@ impl RowCache {
         record
     }
 
-    /// A row of a key with `hash` is about to be written to the engine. `is_known` as [`RowCache::knows`] said.
+    /// Registers a row that is about to be written to the engine. `is_known` is the result of
+    /// [`RowCache::knows`].
     pub(crate) fn begin(&self, hash: u64, is_known: bool) -> Begun {
         let group = &self.groups[GroupAt::of(hash).group];
         let at = group.begun.fetch_add(1, Ordering::SeqCst) + 1;
@@ -236,16 +239,16 @@ impl RowCache {
         Begun { is_first, alone_at: is_alone.then_some(at) }
     }
 
-    /// Whether a key with `hash` has had a row already, for [`RowCache::begin`]. To be asked for all rows of a batch before
-    /// the first begins: looks that nothing comes between wait for memory together.
+    /// Whether the Bloom filter contains `hash`, for [`RowCache::begin`]. Call it for all rows of a batch
+    /// before the first one begins, so that the memory loads overlap.
     pub(crate) fn knows(&self, hash: u64) -> bool {
-        // What `begin` will change comes along.
+        // Also prefetch the counter that `begin` updates.
         std::hint::black_box(self.groups[GroupAt::of(hash).group].begun.load(Ordering::Relaxed));
         self.presence.has(hash)
     }
 
-    /// `row`, which was `begun`, has been written to the engine. `scratch` is working memory. Answers what that has made of its
-    /// key, as `counted`, if it has made a difference to how long it lives or that is not known.
+    /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry
+    /// under `counted`, or `None` if it is known to be unchanged. `scratch` is a reusable buffer.
     pub(crate) fn finish(
         &self,
         hash: u64,
@@ -275,7 +278,7 @@ impl RowCache {
         (change.before != Some(change.after)).then_some(change)
     }
 
-    /// As [`RowCache::finish`], of a register row that is too long to be kept: its key has no entry then.
+    /// Like [`RowCache::finish`], for a register row that is too long to cache. Removes the key's entry.
     pub(crate) fn finish_long(
         &self,
         hash: u64,
@@ -290,51 +293,51 @@ impl RowCache {
         group.raise_mark(row.version);
         group.done.fetch_add(1, Ordering::SeqCst);
         self.counting_elements(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // What it was before is seldom worth knowing: groups with long strings have few keys to be counted anew.
+        // The previous state is rarely worth tracking: groups with long strings have few keys to recount.
         Some(Change { before: begun.is_first.then_some(Life::NONE), after: Life::of_row(row, horizon) })
     }
 
-    /// `row` is finished: who loads its key must hear of it.
+    /// Passes a finished `row` to the load in progress, if any.
     fn note_loaded(&self, hash: u64, row: &Row<'_>) {
         if self.is_loading.load(Ordering::Relaxed) {
             self.loading.finished(hash, row);
         }
     }
 
-    /// A row of a key with `hash` that was begun is not written.
+    /// Ends a row that began but was not written.
     pub(crate) fn abandon(&self, hash: u64) {
         let place = GroupAt::of(hash);
         let _stripe = self.stripes[place.stripe].lock();
         self.groups[place.group].done.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Enters a key with `hash` that the engine has rows of.
+    /// Adds the hash of a key that the engine has to the Bloom filter.
     pub(crate) fn learn(&self, hash: u64) {
         self.presence.insert(hash);
     }
 
-    /// Says whether every key of the engine was entered.
+    /// Records whether the Bloom filter contains every key of the engine.
     pub(crate) fn set_all_learnt(&self, are_all: bool) {
         self.presence.set_complete(are_all);
     }
 
-    /// Whether every key of the engine was entered.
+    /// Whether the Bloom filter contains every key of the engine.
     pub(crate) fn are_all_learnt(&self) -> bool {
         self.presence.is_complete()
     }
 
-    /// How many keys are worth entering.
+    /// The number of keys up to which the Bloom filter is useful.
     pub(crate) fn learnt_max(&self) -> usize {
         self.presence.keys_max()
     }
 
-    /// Where keys with `hash` are counted: keys of one place wait for each other in [`RowCache::begin_alone`].
+    /// The group index of `hash`. Keys of the same group exclude each other in [`RowCache::begin_alone`].
     pub(crate) fn place(&self, hash: u64) -> usize {
         GroupAt::of(hash).group
     }
 
-    /// As [`RowCache::begin`], for rows to be deleted. `false`, and nothing has begun, while a row of the group is under
-    /// way.
+    /// Like [`RowCache::begin`], for deleting rows. Returns `false`, and begins nothing, if a row of the
+    /// group is in flight.
     pub(crate) fn begin_alone(&self, hash: u64) -> bool {
         let place = GroupAt::of(hash);
         let _stripe = self.stripes[place.stripe].lock();
@@ -343,8 +346,8 @@ impl RowCache {
         begun.compare_exchange(done, done + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// A register row, whose key was begun as one row, is `swept` in the engine: so it is in the entry, unless that has a newer
-    /// one. Answers whether it was the newest as far as is known.
+    /// Ends a sweep, which began as one row: applies `swept` to the entry unless the entry has a newer
+    /// register. Returns whether the swept row was the newest, as far as the cache knows.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
         let place = GroupAt::of(hash);
         let mut stripe = self.stripes[place.stripe].lock();
@@ -353,7 +356,7 @@ impl RowCache {
         self.counting_elements(&mut stripe, |stripe| stripe.sweep(hash, swept))
     }
 
-    /// Rows of `key`, which was begun as one row, have been deleted from the engine: removes its entry.
+    /// Ends a deletion of rows of `key`, which began as one row, and removes the key's entry.
     pub(crate) fn remove(&self, hash: u64, key: KeyRef<'_>) {
         let place = GroupAt::of(hash);
         let mut stripe = self.stripes[place.stripe].lock();
@@ -362,12 +365,13 @@ impl RowCache {
         self.counting_elements(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
-    /// How many bytes a collection may take that is worth being loaded: it has some room to grow then.
+    /// The size of the largest collection worth loading, in bytes. Leaves headroom for growth.
     pub(crate) fn loaded_bytes_max(&self) -> usize {
         self.elements_max / 4 * 3
     }
 
-    /// Keeps count of the elements of all stripes while `work` changes one. If there are too many, those that were not looked at of late go.
+    /// Runs `work` on a stripe and updates the total size of elements. If the total exceeds its budget,
+    /// evicts collections that were not used recently.
     fn counting_elements<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
         let before = stripe.elements;
         let result = work(stripe);
@@ -401,8 +405,8 @@ impl RowCache {
 }
 
 impl Stripe {
-    /// Takes `row` into the key's entry; makes one if there is none and the row is all that counts of its key. Answers what
-    /// became of an entry that was there.
+    /// Merges `row` into the key's entry. Creates a missing entry if `is_whole`, meaning that the row is the
+    /// key's whole record. Returns the change in effective expiry if an entry existed.
     fn merge(
         &mut self,
         hash: u64,
@@ -428,8 +432,9 @@ impl Stripe {
             let change = elements::merge(entry, row, counted);
             let after = entry.elements_bytes();
             self.elements = self.elements - before + after;
-            // One that outgrows the whole cache goes, however busy it is, if its elements can be read by name. Should a command need
-            // all of it, it is loaded beyond this bound, and stays while it is used.
+            // Evict a collection that outgrows the whole cache, even a hot one, if its elements can be read
+            // by name. A command that needs all elements loads it despite this limit, and it then stays while
+            // in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
             if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_SHARE))
                 && matches!(kind(), Some(Kind::Hash | Kind::Set | Kind::SortedSet))
@@ -451,7 +456,7 @@ impl Stripe {
             _ => entry.bytes = Arc::from(scratch.as_slice()),
         }
         if let Some(collection) = &entry.collection {
-            // What is no newer than the register is void.
+            // The register supersedes all elements that are not newer.
             let above = collection.elements().above(entry.record_base());
             entry.collection = (!above.is_empty()).then(|| Arc::new(Collection::from(above)));
             self.elements = self.elements - before + entry.elements_bytes();
@@ -465,7 +470,7 @@ impl Stripe {
         1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_SHARE_MAX
     }
 
-    /// Adds an entry of `bytes`, unless the key has one.
+    /// Inserts an entry of `bytes`, unless the key already has one.
     fn insert_absent(
         &mut self,
         hash: u64,
@@ -494,7 +499,7 @@ impl Stripe {
         }
     }
 
-    /// Removes entries with elements that were not looked up since the last time.
+    /// Evicts the entries with elements that were not looked up since the previous call.
     fn shed_elements(&mut self) {
         let (mut bytes, mut elements) = (0, 0);
         self.table.retain(|entry| {
@@ -526,7 +531,8 @@ impl Stripe {
         true
     }
 
-    /// Removes entries that were not looked up since the hand last passed, until the rest fits.
+    /// CLOCK eviction: removes entries that were not looked up since the hand last passed, until the rest
+    /// fits.
     fn evict(&mut self) {
         while self.bytes > self.bytes_max {
             self.hand = if self.hand + 1 < self.table.num_buckets() { self.hand + 1 } else { 0 };

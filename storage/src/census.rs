@@ -1,12 +1,14 @@
-//! The census: how many keys live in each slot, by database, without a read before a write.
+//! Key counts: the number of live keys per slot and database, maintained without a read before a write.
 //!
-//! A commit knows from the row cache what most of its keys were before: then what it changes is added here, and counts are
-//! exact at once. Where it cannot know (the key's entry was evicted), it guesses that the key stays what it is, and the slot is
-//! in *doubt* until it has been counted anew. After a start every slot is *uncounted*. Whoever counts a slot anew says so before
-//! ([`Census::begin`]); if the slot has changed by the end, the count is dropped.
+//! The row cache usually tells a commit the previous state of a key. The commit then applies the difference,
+//! and the counts stay exact. If the previous state is unknown (the entry was evicted), the commit assumes
+//! that the key already existed, and the slot is *in doubt* until it is recounted. After a restart every slot
+//! is *uncounted*. Recounts are optimistic: the caller registers first ([`Census::begin`]), and the result is
+//! discarded if the slot changed in the meantime.
 //!
-//! Keys also die by themselves. A slot is counted as of some moment; of the keys that expire after it is known when the first
-//! and the last of them does. Between these the slot is in doubt, too; sweeping takes out those that are gone.
+//! Keys also expire without a write. Each slot is counted as of some time, and records the earliest and
+//! latest expiry among its keys. Between those two times the slot is also in doubt. The expiry sweeper
+//! subtracts keys that have expired.
 
 use std::sync::Arc;
 
@@ -17,49 +19,49 @@ use crate::record::Life;
 use crate::slots::{SlotRun, SlotSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// How many slots with live keys are shown together: whoever asks for a page of keys seldom needs more.
+/// Maximum number of slots that [`Census::first_alive`] returns at once. A page of keys rarely needs more.
 const ALIVE_MAX: usize = 1_024;
 
-/// The live keys of a database, or of a part of it.
+/// Statistics on the live keys of a database, or of a subset of its slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyCount {
     pub keys: u64,
-    /// How many of them expire.
+    /// Number of keys that have an expiry.
     pub expiring: u64,
-    /// How long these live on, all together, in milliseconds.
+    /// Sum of the remaining TTLs of those keys, in milliseconds.
     pub ttl_ms: u64,
 }
 
-/// What a write, or a sweep, makes of a key.
+/// A key's effective expiry before and after a write or a sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
-    /// `None` if it is not known.
+    /// `None` if unknown.
     pub(crate) before: Option<Life>,
     pub(crate) after: Life,
 }
 
 impl Change {
-    /// Of a key that is what it was.
+    /// The key is unchanged.
     pub(crate) const NONE: Change = Change { before: Some(Life::NONE), after: Life::NONE };
-    /// Of a key that may have become anything.
+    /// The key may have changed in any way.
     pub(crate) const UNKNOWN: Change = Change { before: None, after: Life::FOREVER };
 }
 
 /// The live keys of one database in one slot.
 #[derive(Clone, Copy, Debug)]
 struct Tally {
-    /// Keys that do not expire. Changes of one key may be told in another order than they were made in: then this, and the
-    /// next, are below zero for a moment.
+    /// Number of keys without an expiry. Changes to one key may be reported out of order, so this field and
+    /// the next can be negative briefly.
     lasting: i32,
     expiring: i32,
-    /// None of them expires before the one, nor after the other.
+    /// Lower and upper bounds on the expiry times.
     first_end: u64,
     last_end: u64,
-    /// The sum of when they do; may wrap.
+    /// Sum of the expiry times; may wrap.
     ends: u64,
 }
 
-/// How well the number of a slot's keys is known.
+/// The accuracy of a slot's count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Known {
     #[default]
@@ -71,9 +73,9 @@ enum Known {
 #[derive(Clone, Copy, Debug, Default)]
 struct SlotState {
     known: Known,
-    /// Keys that end up to here are not among those counted.
+    /// The count excludes keys that expire at or before this time.
     as_of: UnixMillis,
-    /// How often a count was changed.
+    /// Number of changes to the slot, for validating a recount.
     changes: u32,
 }
 
@@ -82,9 +84,9 @@ pub(crate) struct Census(Mutex<Counts>);
 
 struct Counts {
     slots: Box<[SlotState]>,
-    /// By number, then by slot; empty where nothing was ever written.
+    /// Indexed by database, then by slot. Empty for a database that was never written.
     databases: Vec<Vec<Tally>>,
-    /// Under which deletion horizons keys are counted.
+    /// The flush versions, per database, that the counts reflect.
     horizons: Arc<Vec<Version>>,
     /// A superset of the slots whose count is inexact or includes expiring keys. [`Census::in_doubt`] examines only
     /// these, and removes the others.
@@ -93,22 +95,22 @@ struct Counts {
     examined_at: UnixMillis,
 }
 
-/// A count that has begun: the slots, and how often each had changed.
+/// A recount in progress: its slots, each with its change counter at the start.
 pub(crate) struct Begun(Vec<(Slot, u32)>);
 
 impl Begun {
-    /// The count has ended before `slot`, if that is one.
+    /// Truncates the recount to the slots before `slot`, if given.
     pub(crate) fn end_before(&mut self, slot: Option<Slot>) {
         self.0.retain(|(at, _)| slot.is_none_or(|slot| *at < slot));
     }
 }
 
-/// What a count has found: slot, database and keys, in the order of the ring.
+/// The result of a recount: slot, database and counts, in ring order.
 #[derive(Default)]
 pub(crate) struct Tallies(Vec<(Slot, u8, Tally)>);
 
 impl Tallies {
-    /// Takes in a key of the last one's slot, or of a later one.
+    /// Counts a key. Keys must be added in slot order.
     pub(crate) fn add(&mut self, slot: Slot, db: u8, life: Life) {
         let mut of_slot = self.0.iter_mut().rev().take_while(|found| found.0 == slot);
         if let Some((.., tally)) = of_slot.find(|found| found.1 == db) {
@@ -152,7 +154,7 @@ impl Tally {
         self.expiring > 0 && (self.first_end..self.last_end).contains(&now.0)
     }
 
-    /// Those that live at `now`, and perhaps some that have expired.
+    /// The keys that are live at `now`. May include some expired keys.
     fn at(&self, now: UnixMillis) -> KeyCount {
         let lasting = u64::try_from(self.lasting).unwrap_or(0);
         if self.expiring <= 0 || self.last_end <= now.0 {
@@ -173,28 +175,28 @@ impl std::ops::AddAssign for KeyCount {
 }
 
 impl Census {
-    /// A census that has counted nothing yet.
+    /// Creates the counts with every slot uncounted.
     pub(crate) fn new(horizons: Arc<Vec<Version>>) -> Census {
         let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
         let (candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
         Census(Mutex::new(Counts { slots, databases: Vec::new(), horizons, candidates, examined_at }))
     }
 
-    /// There is no key.
+    /// Records that the store has no keys.
     pub(crate) fn set_empty(&self) {
         let mut counts = self.0.lock();
         counts.databases.clear();
         counts.slots.fill(SlotState { known: Known::Exactly, ..SlotState::default() });
     }
 
-    /// Everything must be counted anew.
+    /// Marks every slot as uncounted.
     pub(crate) fn forget(&self) {
         let mut counts = self.0.lock();
         counts.slots.iter_mut().for_each(|slot| slot.doubt(Known::Not));
         counts.candidates = SlotSet::all();
     }
 
-    /// Takes in what has become of keys, as it looks under `horizons`.
+    /// Applies `changes`, which were computed under the flush versions `horizons`.
     pub(crate) fn apply(&self, changes: &[(Slot, u8, Change)], horizons: &Arc<Vec<Version>>) {
         if changes.is_empty() {
             return;
@@ -208,8 +210,8 @@ impl Census {
         }
     }
 
-    /// `horizons` are in force, and all commits that began before have been told. No row has a greater clock than `newest`,
-    /// as it was after that.
+    /// Installs new flush versions. All commits that began before `horizons` took effect must have been
+    /// applied. `newest` is the highest timestamp of any row, read after that point.
     pub(crate) fn flush(&self, horizons: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
         let mut known = Known::Exactly;
@@ -222,7 +224,7 @@ impl Census {
                 known = Known::Roughly;
             }
             match counts.databases.get_mut(db) {
-                // Not empty: what is newer than the horizon is to be found yet.
+                // Do not clear: keys newer than the flush version remain to be counted.
                 Some(tallies) if is_spared => tallies.fill(Tally::default()),
                 Some(tallies) => tallies.clear(),
                 None => {}
@@ -230,7 +232,7 @@ impl Census {
         }
         counts.horizons = horizons;
         counts.candidates = SlotSet::all();
-        // Whatever was in doubt before is gone as well if nothing is left at all.
+        // If no keys remain at all, previously inexact counts become exact as well.
         let is_empty = known == Known::Exactly && counts.databases.iter().all(Vec::is_empty);
         for slot in &mut counts.slots {
             slot.doubt(known);
@@ -240,7 +242,7 @@ impl Census {
         }
     }
 
-    /// The slots among `slots` that were never counted, and those whose count may be wrong.
+    /// Returns the slots among `slots` that are uncounted, and those whose count may be wrong.
     pub(crate) fn in_doubt(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
         let mut counts = self.0.lock();
         let (mut uncounted, mut doubtful) = (SlotSet::default(), SlotSet::default());
@@ -260,15 +262,16 @@ impl Census {
         (uncounted, doubtful)
     }
 
-    /// Someone is going to count the slots of `run`.
+    /// Begins a recount of the slots of `run`.
     pub(crate) fn begin(&self, run: SlotRun) -> Begun {
         let counts = self.0.lock();
         let changes = |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.changes);
         Begun(run.iter().map(|slot| (slot, changes(slot))).collect())
     }
 
-    /// The keys that lived at `now` have been counted under `horizons`; all commits that may have been seen have been told.
-    /// Slots that have changed since the beginning stay as they are.
+    /// Completes a recount of the keys that were live at `now` under the flush versions `horizons`. All
+    /// commits that the recount may have seen must have been applied. Slots that changed since the recount
+    /// began keep their counts.
     pub(crate) fn settle(
         &self,
         begun: &Begun,
@@ -291,7 +294,7 @@ impl Census {
         }
     }
 
-    /// The live keys of `slots` at `now`, by database. What was never counted is taken to be like the rest.
+    /// The live keys of `slots` at `now`, by database. Uncounted slots are extrapolated from the others.
     pub(crate) fn count(&self, slots: &SlotSet, now: UnixMillis) -> Vec<KeyCount> {
         let counts = self.0.lock();
         let is_known =
@@ -314,7 +317,8 @@ impl Census {
         counts.databases.iter().map(of_database).collect()
     }
 
-    /// The first neighbours among the slots of `run` that may have live keys of `db`, not more than some at a time.
+    /// The first contiguous range within `run` whose slots may have live keys of `db`, limited to
+    /// [`ALIVE_MAX`] slots.
     pub(crate) fn first_alive(&self, db: u8, run: SlotRun, now: UnixMillis) -> Option<SlotRun> {
         let counts = self.0.lock();
         let tallies = counts.databases.get(usize::from(db));
@@ -348,7 +352,7 @@ impl Counts {
         state.doubt(if change.before.is_some() { Known::Exactly } else { Known::Roughly });
         let as_of = state.as_of;
         let Some(tally) = self.tally_mut(slot, db) else { return };
-        // A guess: what is written was there, and so was what is deleted, if anything was.
+        // Guess that a written key already existed, and that a deleted key existed if the slot has any key.
         let is_any = tally.lasting > 0;
         let guess = if change.after == Life::NONE && is_any { Life::FOREVER } else { change.after };
         let before = change.before.unwrap_or(guess);
@@ -360,7 +364,8 @@ impl Counts {
         }
     }
 
-    /// Answers whether `slot` has not changed since it had changed `changes` times: then it is empty, and known exactly.
+    /// If the change counter of `slot` still equals `changes`, resets its counts to zero, marks it exact and
+    /// returns `true`.
     fn settle(&mut self, slot: Slot, changes: u32, as_of: UnixMillis) -> bool {
         let Some(state) = self.slots.get_mut(usize::from(slot)).filter(|state| state.changes == changes)
         else {
@@ -393,7 +398,7 @@ impl Counts {
 }
 
 impl SlotState {
-    /// Something has changed; its keys are known no better than `known`.
+    /// Records a change, and lowers the slot's accuracy to at most `known`.
     fn doubt(&mut self, known: Known) {
         self.changes = self.changes.wrapping_add(1);
         self.known = self.known.min(known);

@@ -1,4 +1,4 @@
-//! Which keys have changed of late, for whoever keeps copies of their values.
+//! A bounded log of recently changed keys, for invalidating client-side cache entries.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -7,30 +7,30 @@ use parking_lot::Mutex;
 
 use crate::version::Version;
 
-/// How many changes are remembered: as many as a busy node stores between two questions, four times over.
+/// Maximum number of retained changes: four times what a busy node stores between two polls.
 const KEPT_MAX: usize = 1 << 14;
-/// And how many bytes of their keys.
+/// Maximum total size of the retained keys.
 const KEY_BYTES_MAX: usize = 2 << 20;
 
-/// A row was stored, or a key has expired.
+/// A key that was written or has expired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub db: u8,
     pub key: Vec<u8>,
-    /// Of the row; [`Version::ZERO`] for an expiry.
+    /// The row's version; [`Version::ZERO`] for an expiry.
     pub version: Version,
 }
 
-/// The changes since some moment.
+/// The changes since a position in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changes {
-    /// Where the next question begins.
+    /// The position for the next poll.
     pub next: u64,
-    /// `None`: any key may have changed.
+    /// `None` if changes were lost, so that any key may have changed.
     pub known: Option<Vec<Change>>,
 }
 
-/// The latest changes of a store. Nothing is remembered while nobody asks.
+/// The most recent changes of a store. Records nothing unless it is being polled.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
     is_asked: AtomicBool,
@@ -41,15 +41,16 @@ pub(crate) struct ChangeLog {
 struct Log {
     changes: VecDeque<Change>,
     key_bytes: usize,
-    /// The number of the change that comes next.
+    /// Sequence number of the next change.
     next: u64,
-    /// How many have come since somebody asked.
+    /// Number of changes since the last poll.
     unasked: usize,
 }
 
 impl ChangeLog {
-    /// Takes `changes` in, which every read already sees. The caller has had a full fence since, as has whoever asks: so either this
-    /// finds out about that, or a read after the answer sees the rows.
+    /// Appends `changes`, which must already be visible to reads. The caller must have executed a full fence
+    /// since, as the poller does. So either this call observes the poll, or a read after the poll sees the
+    /// rows.
     pub(crate) fn add(&self, changes: impl Iterator<Item = Change>) {
         if !self.is_asked() {
             return;
@@ -73,12 +74,12 @@ impl ChangeLog {
         self.is_asked.load(Ordering::SeqCst)
     }
 
-    /// Any key may have changed.
+    /// Discards the log, so that the next poll reports that any key may have changed.
     pub(crate) fn lose(&self) {
         self.log.lock().lose();
     }
 
-    /// What has changed since change number `from`.
+    /// Returns the changes from sequence number `from` on.
     pub(crate) fn since(&self, from: u64) -> Changes {
         let log = &mut *self.log.lock();
         log.unasked = 0;
@@ -98,7 +99,7 @@ impl Log {
     fn lose(&mut self) {
         self.changes.clear();
         self.key_bytes = 0;
-        // So that nobody who has asked before asks from where the log begins now.
+        // Skip a number, so that no position returned earlier equals the new start of the log.
         self.next += 1;
     }
 }

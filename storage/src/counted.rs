@@ -1,5 +1,5 @@
-//! What of a key's rows counts: under the deletion horizon of its database, and without what is dead at the purge horizon of its
-//! slot.
+//! Row visibility: hides the rows at or below the database's flush version, and those that are dead at the
+//! slot's GC watermark.
 
 use std::sync::Arc;
 
@@ -9,14 +9,14 @@ use crate::purge::PurgeHorizon;
 use crate::record::{Life, Record};
 use crate::version::Version;
 
-/// The horizons at one moment.
+/// A snapshot of the flush versions and GC watermarks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counted {
-    /// By database number.
+    /// Flush versions, by database number.
     pub(crate) horizons: Arc<Vec<Version>>,
-    /// By slot; empty if no slot has one.
+    /// GC watermarks, by slot; empty if no slot has one.
     pub(crate) purge: Arc<Vec<PurgeHorizon>>,
-    /// A key with more elements is large: whoever counts does not hold them all.
+    /// A key with more elements than this is large: a recount does not hold all its elements in memory.
     pub(crate) large_elements: usize,
 }
 
@@ -25,12 +25,12 @@ impl Counted {
         horizon::of(&self.horizons, db)
     }
 
-    /// Whether no horizon has risen from `other` to this.
+    /// Whether no flush version or GC watermark has advanced between `other` and `self`.
     pub(crate) fn is(&self, other: &Counted) -> bool {
         Arc::ptr_eq(&self.horizons, &other.horizons) && Arc::ptr_eq(&self.purge, &other.purge)
     }
 
-    /// What counts of the `record` of a key in `slot`, but for its database's horizon.
+    /// Applies the GC watermark of `slot` to `record`. Does not apply the flush version.
     pub(crate) fn alive(&self, slot: Slot, record: Record) -> Record {
         match self.purge.get(usize::from(slot)) {
             Some(horizon) => record.without_dead(horizon.hidden),
@@ -38,7 +38,7 @@ impl Counted {
         }
     }
 
-    /// Until when such a key of `db` lives.
+    /// The effective expiry of `record`, which belongs to a key in `slot` of database `db`.
     pub(crate) fn life(&self, slot: Slot, db: u8, record: Record) -> Life {
         self.alive(slot, record).life(self.horizon(db))
     }

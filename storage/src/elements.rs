@@ -1,11 +1,11 @@
-//! The elements of a collection: of a hash, a set, a sorted set, a list or a stream.
+//! The elements of a hash, set, sorted set, list or stream, as a CRDT: a last-write-wins (LWW) element map.
 //!
-//! An element is to its key what a key is to its database: it has a [place](Place) there, and the newest row of a place counts. So what
-//! two sides of a partition have done to different elements survives. A row that is no newer than the key's register is void, so DEL and
-//! SET are one row, however many elements there were.
+//! Each element has an [element ID](Place) within its key, and the newest row for an ID wins. So writes to
+//! different elements on both sides of a partition all survive. The key's register supersedes every element
+//! row that is not newer, so DEL and SET write one row regardless of the number of elements.
 //!
-//! Deleted elements leave a tombstone, which only keeps older rows out: what clients see and counts are of the living alone, and so are digests
-//! as long as any lives.
+//! A deleted element leaves a tombstone, which only suppresses older rows. Reads and counts cover live
+//! elements only, and so do digests as long as any element is live.
 
 mod chunks;
 mod clearing;
@@ -35,23 +35,23 @@ pub(crate) use patch::take_content;
 pub use patch::{Patch, PatchedElement};
 use sequence::{Key, Sequence};
 
-/// What kind of collection an element belongs to. If a key has elements of several kinds, which only happens when two sides of a partition
-/// have made different things of it, the first is what it is.
+/// The kind of collection that an element belongs to. A key has elements of several kinds only if two sides
+/// of a partition created different types. The first kind in this order then determines its type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// What concerns the collection as a whole: at place 0 when it expires, at others [floors].
+    /// Collection-wide metadata: the expiry at ID 0, and [trim watermarks](floors) at other IDs.
     Head = 0,
     Hash = 1,
     Set = 2,
     SortedSet = 3,
     List = 4,
-    /// A part of a long string, which is no collection.
+    /// A chunk of a long string. Not a collection.
     Chunk = 5,
-    /// What one process has added to a [HyperLogLog](crate::hyperloglog), which is a string.
+    /// One process's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
     Sketch = 6,
-    /// What a stream has beside its entries: how far it goes, its groups, their consumers, and what was delivered and not acknowledged. A stream
-    /// without entries still has the first of these.
+    /// Stream metadata: the last ID, consumer groups, consumers and pending entries. An empty stream still
+    /// has its last ID.
     Stream = 7,
     /// An entry of a stream.
     Entry = 8,
@@ -71,22 +71,24 @@ impl Kind {
         Kind::Entry,
     ];
 
-    /// Those that keys have as their type.
+    /// The kinds that are Redis key types.
     pub const TYPES: [Kind; 5] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream];
 
-    /// The bit that stands for it in one byte. Entries share that of their stream: who lacks the one lacks the other.
+    /// This kind's bit in a one-byte mask. Entries share the bit of their stream, because a projection that
+    /// omits one omits the other.
     pub(crate) fn bit(self) -> u8 {
         1 << (self as u8).min(Kind::Stream as u8)
     }
 
-    /// The kind of a code in rows and messages.
+    /// Decodes a kind from its code in rows and messages.
     pub fn of_code(code: u8) -> Option<Kind> {
         Kind::ALL.get(usize::from(code)).copied()
     }
 }
 
-/// Where an element is: for hashes, sets and sorted sets by the hash of its name, in lists by when it was pushed, in streams by its ID.
-// Packed, as its alignment would cost an element 16 bytes.
+/// An element ID: the hash of the name in hashes, sets and sorted sets, the push time in lists, and the entry
+/// ID in streams.
+// Packed, because alignment would add 16 bytes to each element.
 #[repr(Rust, packed(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
@@ -95,26 +97,27 @@ pub struct Place {
 }
 
 impl Place {
-    /// The place that says when a collection expires.
+    /// The ID of the row that holds the collection's expiry.
     pub const DEADLINE: Place = Place { kind: Kind::Head, at: 0 };
 
-    /// No place comes before this one.
+    /// The smallest ID.
     pub const FIRST: Place = Place::DEADLINE;
 
-    /// Where the element called `name` is. The hash is cryptographic, so nobody can make two names that share a place.
+    /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct colliding
+    /// names.
     pub fn named(kind: Kind, name: &[u8]) -> Place {
         let hash = blake3::hash(name);
         let (head, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
         Place { kind, at: u128::from_be_bytes(*head) }
     }
 
-    /// Appends the place's bytes, which sort as places do.
+    /// Appends the order-preserving encoding of the ID.
     pub fn put(self, out: &mut Vec<u8>) {
         out.push(self.kind as u8);
         out.extend_from_slice(&self.at.to_be_bytes());
     }
 
-    /// The places that `bytes` are, one after the other; those that are none are left out.
+    /// Decodes consecutive IDs from `bytes`, skipping invalid ones.
     pub fn all_of(bytes: &[u8]) -> impl Iterator<Item = Place> {
         let place = |bytes: &[u8; PLACE_BYTES]| {
             let (&kind, at) = bytes.split_first()?;
@@ -123,7 +126,7 @@ impl Place {
         bytes.as_chunks().0.iter().filter_map(place)
     }
 
-    /// The upper half of the place, by which a list is ordered, and the lower.
+    /// The upper 64 bits of the ID, which order a list, and the lower 64 bits.
     pub fn halves(self) -> (u64, u64) {
         let halves = self.at.to_be_bytes();
         let half =
@@ -132,46 +135,46 @@ impl Place {
     }
 }
 
-/// Bytes of a [place](Place::put).
+/// Length of an [encoded element ID](Place::put).
 const PLACE_BYTES: usize = 17;
 
-/// When a collection expires.
+/// The expiry of a collection.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     at: UnixMillis,
-    /// As its row has it.
+    /// The same time, encoded as in its row.
     content: [u8; 8],
 }
 
-/// All elements of a key. Cheap to copy.
+/// All elements of a key. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Elements {
-    /// By place.
+    /// Live elements, by ID.
     living: Sequence<Element>,
-    /// Places where the newest row is a deletion.
+    /// Tombstones, by ID.
     dead: Sequence<(Place, Version)>,
-    /// Once there are many, or somebody has wanted that order.
+    /// Score index. Built when the set grows large, or on first use.
     by_score: OnceLock<Sequence<Scored>>,
-    /// They are being loaded, and put in order at the end.
+    /// A bulk load is in progress, and builds the score index at its end.
     is_order_put_off: bool,
-    /// How many live, by kind.
+    /// Number of live elements, by kind.
     counts: [usize; Kind::COUNT],
-    /// By place.
+    /// Trim watermarks, by ID.
     floors: Sequence<Floor>,
     deadline: Option<(Version, Option<Deadline>)>,
-    /// The sum of the hashes of the living.
+    /// Sum of the hashes of the live elements.
     sum: u64,
     newest: Version,
-    /// No row is older.
+    /// Lower bound on the row versions.
     oldest: Version,
-    /// What is no newer is void.
+    /// Rows at or below this version are superseded.
     base: Version,
     bytes: usize,
-    /// If these are only an [excerpt](Elements::excerpt): a bit for each kind of which there are more.
+    /// For a [projection](Elements::excerpt): one bit for each kind that has omitted elements.
     others: u8,
 }
 
-/// The rows are the same.
+/// Equal if the rows are equal.
 impl PartialEq for Elements {
     fn eq(&self, other: &Elements) -> bool {
         let is_alike = (self.sum, self.newest, self.others) == (other.sum, other.newest, other.others);
@@ -181,15 +184,15 @@ impl PartialEq for Elements {
 
 impl Eq for Elements {}
 
-/// A sorted set of so many members is kept in order.
+/// A sorted set with at least this many members always has a score index.
 const ORDERED_FROM: usize = 1_024;
 
-/// What an element takes in memory beside its bytes.
+/// Memory overhead of an element, in addition to its content.
 pub(crate) const ELEMENT_BYTES: usize = size_of::<Element>() + 24;
 
 impl Elements {
-    /// Takes in the row of `version` at `place`: `content` is the length of the name (varint), the name and the value; `None` a deletion.
-    /// Answers whether that has changed anything.
+    /// Merges the row with `version` at `place`, and returns whether anything changed. `content` is the
+    /// name's length (varint), the name and the value, or `None` for a tombstone.
     pub fn put(&mut self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
         if version <= self.base {
             return false;
@@ -204,7 +207,7 @@ impl Elements {
         self.put_over(place, version, new, |known| known < version)
     }
 
-    /// Takes in `row`, which is of one element or a patch.
+    /// Merges `row`, which is an element row or an element patch.
     pub(crate) fn put_row(&mut self, row: &Row<'_>) {
         match (row.cell, row.body.bytes()) {
             (Cell::Element { place }, content) => drop(self.put(place, row.version, content)),
@@ -217,12 +220,13 @@ impl Elements {
         }
     }
 
-    /// There is `element` at `place`, or nothing, whatever was there: a command changes a place twice under one version.
+    /// Sets or deletes the element at `place` unconditionally, for a command that changes it twice under one
+    /// version.
     pub fn force(&mut self, place: Place, version: Version, element: Option<&Element>) {
         self.put_over(place, version, element.cloned(), |_| true);
     }
 
-    /// Takes in the newest row of `place` if `is_over` holds for the version that is there.
+    /// Replaces the row at `place` if there is none, or if `is_over` holds for its version.
     fn put_over(
         &mut self,
         place: Place,
@@ -279,13 +283,13 @@ impl Elements {
         self.bytes += ELEMENT_BYTES / 2;
     }
 
-    /// Removes the tombstone that is at `place`.
+    /// Removes the tombstone at `place`.
     fn exhume(&mut self, place: Place) {
         self.dead.remove(&place);
         self.bytes -= ELEMENT_BYTES / 2;
     }
 
-    /// There is `element`, in the place of another if there was one.
+    /// Inserts `element`, replacing any live element with the same ID.
     fn remember(&mut self, element: Element) {
         let former = self.living.put(element.clone());
         if let Some(former) = former {
@@ -302,14 +306,14 @@ impl Elements {
         }
     }
 
-    /// What lives at `place` is gone.
+    /// Removes the live element at `place`, if any.
     fn forget(&mut self, place: Place) {
         if let Some(former) = self.living.remove(&place) {
             self.forgotten(former);
         }
     }
 
-    /// `former` is no longer among the living.
+    /// Removes `former` from the counts, the digest and the score index.
     fn forgotten(&mut self, former: Element) {
         if let Some(count) = self.counts.get_mut(former.place.kind as usize) {
             *count -= 1;
@@ -323,7 +327,7 @@ impl Elements {
         }
     }
 
-    /// Counts an element that is new.
+    /// Adds a new element to the counts and the digest.
     fn tally(&mut self, place: Place, version: Version, content: &[u8]) {
         if let Some(count) = self.counts.get_mut(place.kind as usize) {
             *count += 1;
@@ -332,13 +336,14 @@ impl Elements {
         self.bytes += ELEMENT_BYTES + content.len();
     }
 
-    /// Takes the only row of `place` into lengths and digest, and keeps nothing of it: these are a [summary](crate::read::large::Large::summary).
+    /// Counts and digests the only row of `place` without storing it, for a
+    /// [summary](crate::read::large::Large::summary).
     pub(crate) fn count(&mut self, place: Place, version: Version, content: Option<&[u8]>) {
         self.note(version);
         content.into_iter().for_each(|content| self.tally(place, version, content));
     }
 
-    /// The same without all rows up to `base`. Mostly there are none.
+    /// The elements without rows at or below `base`. Borrows in the common case that there are none.
     pub(crate) fn since(&self, base: Version) -> Cow<'_, Elements> {
         if base <= self.base || self.oldest > base {
             Cow::Borrowed(self)
@@ -347,7 +352,7 @@ impl Elements {
         }
     }
 
-    /// The same without all rows up to `base`, also of those that are put there later.
+    /// Returns a copy without the rows at or below `base`. The copy also ignores such rows in later merges.
     #[must_use]
     pub fn above(&self, base: Version) -> Elements {
         if base <= self.base || self.oldest > base {
@@ -369,14 +374,14 @@ impl Elements {
         above
     }
 
-    /// Drops all rows up to `base`, and whatever of them is put there later.
+    /// Drops all rows at or below `base`, and ignores such rows in later merges.
     pub fn raise_base(&mut self, base: Version) {
         if base > self.base {
             *self = self.above(base);
         }
     }
 
-    /// What there is at `places`, and of which kinds there are more.
+    /// A projection: the rows at `places`, and a mask of the kinds that have omitted elements.
     #[must_use]
     pub fn excerpt(&self, places: impl Iterator<Item = Place>) -> Elements {
         let (mut excerpt, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
@@ -404,27 +409,27 @@ impl Elements {
         excerpt
     }
 
-    /// There are more than these of some kinds, each a bit.
+    /// Records that the kinds in the bit mask `kinds` have omitted elements.
     pub(crate) fn see_others(&mut self, kinds: u8) {
         self.others |= kinds;
     }
 
-    /// The kinds of which there are more, a bit for each.
+    /// Bit mask of the kinds that have omitted elements.
     pub fn others(&self) -> u8 {
         self.others
     }
 
-    /// Whether these are only a part, and there are more of `kind`.
+    /// Whether this is a projection that omits elements of `kind`.
     pub fn has_others(&self, kind: Kind) -> bool {
         self.others & kind.bit() != 0
     }
 
-    /// Whether any of `kind` live, here or elsewhere.
+    /// Whether any element of `kind` is live, including omitted ones.
     pub fn has_any(&self, kind: Kind) -> bool {
         self.len(kind) > 0 || self.has_others(kind)
     }
 
-    /// Whether no row is known.
+    /// Whether there are no rows.
     pub fn is_empty(&self) -> bool {
         self.newest == Version::ZERO && self.others == 0
     }
@@ -434,9 +439,11 @@ impl Elements {
         self.newest
     }
 
-    /// A digest of which row of which place lives, and of when all expire; if nothing lives, of the newest row. 0 if there is none.
+    /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live, a
+    /// digest of the newest version; 0 if there are no rows.
     ///
-    /// Beside others that live a deletion need not be known to all: who still has the element has another digest.
+    /// While other elements are live, tombstones need not be covered: a replica that still has the deleted
+    /// element already has a different digest.
     pub fn digest(&self) -> u64 {
         if self.counts == [0; Kind::COUNT] && self.others == 0 {
             return if self.is_empty() { 0 } else { mix(mix(1, self.newest.hlc.0), self.newest.node) };
@@ -445,69 +452,70 @@ impl Elements {
         self.deadline.map_or(sum, |(version, _)| mix(mix(sum, version.hlc.0), version.node))
     }
 
-    /// How much memory this takes, about.
+    /// Approximate memory usage.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What it is; `None` if nothing lives.
+    /// The collection's type; `None` if no element is live.
     pub fn kind(&self) -> Option<Kind> {
         Kind::TYPES.into_iter().find(|kind| self.has_any(*kind))
     }
 
-    /// When it expires.
+    /// The collection's expiry time.
     pub fn expiry(&self) -> Option<UnixMillis> {
         self.deadline().flatten()
     }
 
-    /// When the key expires, be it a string, if that was said since its register was written: perhaps never.
+    /// The key's expiry, also for a string, if it was set after the register was written. `Some(None)` means
+    /// no expiry.
     pub(crate) fn deadline(&self) -> Option<Option<UnixMillis>> {
         self.deadline.map(|(_, deadline)| deadline.map(|deadline| deadline.at))
     }
 
-    /// Where something lives.
+    /// The IDs of the live elements.
     pub fn places(&self) -> impl Iterator<Item = Place> {
         self.living.iter_from(0).map(|element| element.place)
     }
 
-    /// How many of `kind` live.
+    /// Number of live elements of `kind`.
     pub fn len(&self, kind: Kind) -> usize {
         self.counts.get(kind as usize).copied().unwrap_or_default()
     }
 
-    /// How many live that are before all of `kind`.
+    /// Number of live elements that sort before `kind`.
     fn first(&self, kind: Kind) -> usize {
         self.counts.iter().take(kind as usize).sum()
     }
 
-    /// The living element at `place`.
+    /// The live element at `place`.
     pub fn get(&self, place: Place) -> Option<&Element> {
         (self.len(place.kind) > 0).then(|| self.living.get(&place))?
     }
 
-    /// The element of `kind` that has `rank` others before it, by place.
+    /// The element of `kind` at zero-based `rank`, in ID order.
     pub fn nth(&self, kind: Kind, rank: usize) -> Option<&Element> {
         let element = self.living.nth(self.first(kind).saturating_add(rank));
         element.filter(|element| element.place.kind == kind)
     }
 
-    /// The member of the sorted set that has `rank` others before it, by score and name.
+    /// The sorted set member at zero-based `rank`, ordered by score and name.
     pub fn nth_by_score(&self, rank: usize) -> Option<&Element> {
         self.scored().nth(rank).map(|Scored(member)| member)
     }
 
-    /// The elements of `kind`, by place, from the one on that has `rank` others before it.
+    /// The elements of `kind` in ID order, starting at `rank`.
     pub fn iter(&self, kind: Kind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         let from = self.first(kind).saturating_add(rank);
         self.living.iter_from(from).take_while(move |element| element.place.kind == kind)
     }
 
-    /// How many elements of its kind are before `place`.
+    /// Number of elements of the same kind that sort before `place`.
     pub fn rank_of(&self, place: Place) -> usize {
         self.living.rank(&place) - self.first(place.kind)
     }
 
-    /// The members of the sorted set, by score and name, from the one on that has `rank` others before it.
+    /// The sorted set members ordered by score and name, starting at `rank`.
     pub fn by_score(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.scored().iter_from(rank).map(|Scored(member)| member)
     }
@@ -521,12 +529,12 @@ impl Elements {
         })
     }
 
-    /// To be called before very many are put: what is wanted of them all is made at the end.
+    /// Begins a bulk load: defers building the score index until [`Elements::settled`].
     pub(crate) fn put_off_order(&mut self) {
         self.is_order_put_off = true;
     }
 
-    /// All are put.
+    /// Ends a bulk load.
     #[must_use]
     pub(crate) fn settled(mut self) -> Elements {
         if std::mem::take(&mut self.is_order_put_off) && self.len(Kind::SortedSet) >= ORDERED_FROM {
@@ -535,12 +543,12 @@ impl Elements {
         self
     }
 
-    /// How many members of the sorted set come before the first for which `is_before` does not hold, in the order of scores and names.
+    /// Number of leading sorted set members, ordered by score and name, for which `is_before` holds.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.scored().partition_point(|Scored(member)| is_before(member.score(), member.name()))
     }
 
-    /// Every row, as [`Elements::put`] takes it.
+    /// All rows, in the form that [`Elements::put`] accepts.
     pub fn rows(&self) -> impl Iterator<Item = (Place, Version, Option<&[u8]>)> {
         let living = self.living.iter_from(0);
         let living = living.map(|element| (element.place, element.version, Some(&*element.content)));
@@ -549,7 +557,7 @@ impl Elements {
             .chain(self.dead.iter_from(0).map(|(place, version)| (*place, *version, None)))
     }
 
-    /// The rows that concern all elements.
+    /// The collection-wide rows: the expiry and the trim watermarks.
     fn heads(&self) -> impl Iterator<Item = (Place, Version, Option<&[u8]>)> {
         let deadline = self
             .deadline
@@ -560,7 +568,7 @@ impl Elements {
         deadline.chain(floors)
     }
 
-    /// The version of the newest row that says something of `place`, if one is known.
+    /// The version of the newest row that affects `place`, if any.
     pub fn version_of(&self, place: Place) -> Option<Version> {
         if place == Place::DEADLINE {
             return self.deadline.as_ref().map(|(version, _)| *version);
@@ -573,7 +581,7 @@ impl Elements {
         known.max(self.taken_at(place))
     }
 
-    /// Whether there is a tombstone of `horizon` or before.
+    /// Whether any tombstone has a timestamp at or below `horizon`.
     pub fn has_dead(&self, horizon: Hlc) -> bool {
         self.dead.iter_from(0).any(|(_, version)| version.hlc <= horizon)
     }

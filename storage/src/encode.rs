@@ -1,4 +1,4 @@
-//! How rows are laid out as key-value pairs of an engine.
+//! The on-disk encoding of rows as engine key-value pairs.
 //!
 //! ```text
 //! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8 | [actor u64 BE ∣ place u8, u128 BE] | !hlc u64 BE | !node u64 BE
@@ -7,15 +7,16 @@
 //! expiry key expiry ms u64 BE | row key                                                   (value empty)
 //! ```
 //!
-//! The prefix is the top 32 bits of the key's ring position, so the rows of a slot stand together. Within a cell
-//! the complemented version puts the newest row first. Cell kinds sort all others before the register: a
-//! plain string's newest row is then the very first row of its key, and one seek answers a read.
+//! The prefix is the top 32 bits of the key's ring position, so the rows of a slot are contiguous. Within a
+//! cell, the complemented version sorts the newest row first. All other cell kinds sort before the register.
+//! So if a key's first row is a register row, the key is a plain string, and one seek serves the read.
 //!
-//! A string of more than [`PART_BYTES`] stands in *parts*, entries of their own behind all rows of its key: an engine that
-//! merges or flushes a value holds it in memory several times over. Its row then says only how long it is. Parts have the
-//! version of their row, are written before it, and go after it ([`crate::superseded`]).
+//! A string longer than [`PART_BYTES`] is stored in *parts*, separate entries after all rows of its key,
+//! because an engine holds several copies of a value in memory during a flush or compaction. The row itself
+//! then stores only the length. Parts have the version of their row, are written before it, and are removed
+//! after it ([`crate::superseded`]).
 //!
-//! The varint is LEB128 in its shortest form. Format 0 of a value has the top two bits of its first byte clear.
+//! Varints are LEB128 in shortest form. In value format 0, the top two bits of the first byte are clear.
 
 use crate::elements::{Kind, Place};
 use crate::error::StorageError;
@@ -38,7 +39,7 @@ const BODY_VALUE: u8 = 2;
 const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
-/// With the form's code added.
+/// The form's code is added to this.
 const BODY_FORMED: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
@@ -47,30 +48,30 @@ const FLAG_EXPIRY: u8 = 0x10;
 pub(crate) const VERSION_BYTES: usize = 16;
 /// Bytes of the position prefix at the start of a row key.
 pub(crate) const PREFIX_BYTES: usize = 4;
-/// The longest string that is stored in its row, and the longest part of one that is not.
+/// Maximum length of a string that is stored inline in its row, and of each part of a longer string.
 pub const PART_BYTES: usize = 1 << 20;
 
-/// What a row key, or the key of a part, consists of.
+/// A decoded row key or part key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowKey<'a> {
     pub(crate) prefix: u32,
     pub(crate) db: u8,
     pub(crate) key: &'a [u8],
     pub(crate) cell: Cell,
-    /// Which part of the string of the register row of this version it is; `None`: it is a row.
+    /// For a part, its index in the string of the register row with this version; `None` for a row.
     pub(crate) part: Option<u32>,
     pub(crate) version: Version,
-    /// Length of the part that all rows of the key share (prefix to key).
+    /// Length of the leading bytes that all rows of the key share (from the prefix through the key).
     pub(crate) key_bytes: usize,
 }
 
-/// What a row value consists of.
+/// A decoded row value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowValue<'a> {
     pub(crate) expiry: Option<UnixMillis>,
-    /// An empty string if that stands in parts.
+    /// An empty string if the value is stored in parts.
     pub(crate) body: Body<'a>,
-    /// How many bytes of a string stand in parts: all or none.
+    /// The string's length if it is stored in parts, otherwise 0.
     pub(crate) in_parts: usize,
 }
 
@@ -80,7 +81,7 @@ pub(crate) fn put_part_value(out: &mut Vec<u8>, part: &[u8]) {
     out.extend_from_slice(part);
 }
 
-/// Appends what all rows of `key` begin with.
+/// Appends the bytes with which all row keys of `key` begin.
 pub(crate) fn put_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.extend_from_slice(&key.prefix().to_be_bytes());
     out.push(key.db);
@@ -133,12 +134,12 @@ pub(crate) fn row_key_bytes(row: &Row<'_>) -> usize {
     PREFIX_BYTES + 1 + varint_bytes(row.key.key.len()) + row.key.key.len() + cell + VERSION_BYTES
 }
 
-/// Whether the string of `row` stands in parts.
+/// Whether the string of `row` is stored in parts.
 pub(crate) fn is_in_parts(row: &Row<'_>, string: &[u8]) -> bool {
     string.len() > PART_BYTES && row.cell == Cell::Register
 }
 
-/// Appends the row value of `row`; without its string if that is longer than [`PART_BYTES`].
+/// Appends the row value of `row`, omitting a string that is longer than [`PART_BYTES`].
 pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
     let kind = match row.body {
         Body::Tombstone => BODY_TOMBSTONE,
@@ -184,17 +185,17 @@ pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
     1 + if row.expiry.is_some() { 8 } else { 0 } + body
 }
 
-/// Takes a row key apart.
+/// Decodes a row key.
 pub(crate) fn decode_row_key(bytes: &[u8]) -> Result<RowKey<'_>, StorageError> {
     row_key(bytes).ok_or_else(|| StorageError::damaged("a row key does not parse"))
 }
 
-/// Takes a row value apart.
+/// Decodes a row value.
 pub(crate) fn decode_row_value(bytes: &[u8]) -> Result<RowValue<'_>, StorageError> {
     row_value(bytes).ok_or_else(|| StorageError::damaged("a row value does not parse"))
 }
 
-/// Puts a row together from its stored key and value. `key` must be the key the row belongs to.
+/// Assembles a row from its decoded key and value. `key` must be the key that the row belongs to.
 pub(crate) fn row_of<'a>(key: KeyRef<'a>, parts: &RowKey<'_>, value: &RowValue<'a>) -> Row<'a> {
     Row { key, cell: parts.cell, version: parts.version, expiry: value.expiry, body: value.body }
 }
@@ -261,7 +262,7 @@ fn row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
         }
         BODY_SIBLINGS => {
             let (base, set) = take_base(rest)?;
-            // Whoever takes the row in relies on it.
+            // Code that merges the row relies on this validation.
             SiblingSet::decode(set).ok()?;
             Body::Siblings { base, set }
         }
@@ -291,7 +292,7 @@ pub(crate) fn varint_bytes(value: usize) -> usize {
     varint::length(value as u64)
 }
 
-/// Takes a length of at most 32 bits off the front.
+/// Parses a length of at most 32 bits from the front of `bytes`.
 pub(crate) fn take_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (value, rest) = varint::take(bytes)?;
     Some((usize::try_from(u32::try_from(value).ok()?).ok()?, rest))
@@ -303,7 +304,7 @@ pub(crate) fn put_expiry_key(out: &mut Vec<u8>, at: UnixMillis, row: &Row<'_>) {
     put_row_key(out, row);
 }
 
-/// Takes an expiry key apart.
+/// Decodes a key of the expiry index.
 pub(crate) fn decode_expiry_key(bytes: &[u8]) -> Result<(UnixMillis, RowKey<'_>), StorageError> {
     let parts = bytes
         .split_first_chunk::<8>()

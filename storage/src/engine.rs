@@ -1,4 +1,4 @@
-//! What the store asks of an engine, and how it walks the rows of one.
+//! The storage engine interface, and iteration over an engine's rows.
 
 pub(crate) mod memory;
 #[cfg(feature = "rocksdb")]
@@ -15,71 +15,74 @@ use crate::room::Space;
 use crate::stats::{DamageStats, EngineStats};
 use crate::tree::PrefixRange;
 
-/// How deep a read may go.
+/// The storage tiers that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tier {
-    /// Memtables and the block cache; stops where the disk would be touched.
+    /// Memtables and the block cache only; the read stops where it would need disk I/O.
     Memory,
-    /// All the way.
+    /// Memory and disk.
     Disk,
-    /// All the way, for what is long and read rarely: the block cache keeps nothing of it.
+    /// Memory and disk, without filling the block cache. For long values that are rarely read.
     Past,
 }
 
-/// What a walk does after a row.
+/// Where a walk continues after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Advance {
-    /// Goes on with the following entry.
+    /// At the next entry.
     Next,
-    /// Goes on behind the older versions of this row's cell.
+    /// After the older versions of this row's cell.
     NextCell,
-    /// Goes on behind all rows of this row's key.
+    /// After all rows of this row's key.
     NextKey,
-    /// Goes on at this element of this row's key, which must be further on.
+    /// At the given element of this row's key, which must sort after the current row.
     Element(Place),
-    /// Goes on behind all elements of this row's key.
+    /// After all elements of this row's key.
     Register,
-    /// Ends.
+    /// The walk ends.
     Stop,
 }
 
 /// How a walk ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Walk {
-    /// At its end or at the visitor's word.
+    /// The walk reached its end, or the visitor stopped it.
     Done,
-    /// Where the disk would have been touched ([`Tier::Memory`] only).
+    /// The walk would have needed disk I/O ([`Tier::Memory`] only).
     Incomplete,
 }
 
-/// Looks at one entry (key, value) and says how to go on. It must not call the engine: that might wait for itself.
+/// Visits one entry (key, value) and decides where to continue. It must not call the engine, which could
+/// deadlock.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
-/// Puts the copy of a damaged database in its place, with a last batch.
+/// Writes a final batch to the salvaged copy, and replaces the corrupt database with it.
 pub(crate) type Replace<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// Is told which ranges hold the prefixes of all rows that could not be read, and has the copy put in place.
+/// Receives the prefix ranges that cover all unreadable rows, and calls [`Replace`] to install the salvaged
+/// copy.
 pub(crate) type Finish<'a> = dyn FnMut(&[PrefixRange], &mut Replace<'_>) -> Result<(), StorageError> + 'a;
 
 /// A sorted, durable map with atomic batches.
 ///
-/// Every write is blind. A batch written is seen by every walk that starts later. One walk sees a batch whole or,
-/// if it is written meanwhile, possibly not at all.
+/// Every write is blind. A written batch is visible to every walk that starts later. A walk sees a
+/// concurrently written batch either completely or not at all.
 pub(crate) trait Engine: Send + Sync {
-    /// Writes an encoded [`crate::Batch`]: in the operating system's hands on return, on stable storage if `sync`.
+    /// Writes an encoded [`crate::Batch`]. On return, the OS has the data; if `sync` is set, it is on stable
+    /// storage.
     ///
     /// # Errors
-    /// [`StorageError::Full`] if there is no room: nothing is written then, and later writes may succeed.
+    /// [`StorageError::Full`] if the disk is full. Nothing is written, and later writes may succeed.
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError>;
 
-    /// Waits while so much waits to be flushed that writes would soon have to.
+    /// Backpressure: blocks while the flush backlog is so large that writes would soon stall.
     fn make_room(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Walks the entries of the row family that begin with `key`, which is the shared part of one key's rows.
+    /// Walks the entries of the row family that begin with `key`, the common prefix of one key's rows.
     fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<Walk, StorageError>;
 
-    /// Walks the entries of `family` from `start` to before `end` (to the last one if that is `None`), in order.
+    /// Walks the entries of `family` in order, from `start` to `end` (exclusive; unbounded if `None`).
     fn walk_range(
         &self,
         family: Family,
@@ -91,63 +94,63 @@ pub(crate) trait Engine: Send + Sync {
     /// The value of one entry.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Puts everything written so far on stable storage.
+    /// Persists all earlier writes to stable storage.
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// How much room there is; [`Space::ENDLESS`] if that is not known.
+    /// Disk size and free space; [`Space::ENDLESS`] if unknown.
     fn space(&self) -> Space;
 
-    /// Takes writes again, if it was shut for want of room. To be called when there is room.
+    /// Resumes writes after they were stopped by a full disk. Call it once space is available.
     fn make_writable(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Lets go of what reads keep for the next one and did not use since the last call.
+    /// Releases resources that reads have cached and that were not used since the last call.
     fn release(&self);
 
-    /// Whether batches will reach the families they name. Asked before the first one is written.
+    /// Verifies that the column family IDs in batches match the engine's. Called before the first write.
     fn check(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// What the engine counts.
+    /// The engine's statistics.
     fn stats(&self) -> EngineStats;
 
-    /// What is known of damage on disk.
+    /// Statistics on detected corruption.
     fn damage(&self) -> DamageStats {
         DamageStats::default()
     }
 
-    /// Has a copy of all that can be read take the place of a database that was found damaged. That is read and written
-    /// meanwhile, but for a last moment. Where rows cannot be read nothing is left, as it may be older, if the node
-    /// `has_replicas` to ask instead.
+    /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
+    /// continue except during the final switch. If the node `has_replicas` to repair from, the copy keeps no
+    /// rows in unreadable ranges, because the remaining rows may be stale.
     fn mend(&self, _has_replicas: bool, _finish: &mut Finish<'_>) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Makes the directory `to`, a database with all that was written so far.
+    /// Creates a database in the new directory `to` that contains all earlier writes.
     fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
         Err(StorageError::Failed { what: "this engine has no files".into() })
     }
 
-    /// Writes memory to files and merges them all, dropping superseded rows. For tests and maintenance.
+    /// Flushes the memtables and runs a full compaction, dropping superseded rows. For tests and maintenance.
     fn compact(&self) -> Result<(), StorageError>;
 }
 
 /// A position in a sorted map.
 pub(crate) trait Cursor {
-    /// Goes to the first entry at or after `key`.
+    /// Moves to the first entry at or after `key`.
     fn seek(&mut self, key: &[u8]);
-    /// Goes to the following entry.
+    /// Moves to the next entry.
     fn advance(&mut self);
-    /// The entry here, `None` past the last one.
+    /// The current entry; `None` past the last one.
     fn entry(&self) -> Option<(&[u8], &[u8])>;
 }
 
-/// How many older versions are stepped over before a seek is cheaper (a step costs about a tenth of a seek).
+/// Number of older versions to step over before seeking instead (a step costs about a tenth of a seek).
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// Walks `cursor` from `start` while `within` holds of the keys.
+/// Walks `cursor` from `start` while the keys satisfy `within`.
 pub(crate) fn walk(
     cursor: &mut impl Cursor,
     start: &[u8],
@@ -178,7 +181,7 @@ pub(crate) fn walk(
                         place.put(&mut cell);
                     }
                     Advance::Register => cell.push(KIND_REGISTER),
-                    // No kind of cell is as great.
+                    // Greater than every cell kind.
                     _ => cell.push(0xff),
                 }
                 cursor.seek(&cell);
@@ -188,7 +191,7 @@ pub(crate) fn walk(
     Ok(())
 }
 
-/// Goes to the first entry that does not begin with `cell`.
+/// Moves to the first entry that does not begin with `cell`.
 fn leave_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
     for _ in 0..STEPS_BEFORE_SEEK {
         cursor.advance();
@@ -196,7 +199,7 @@ fn leave_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
             return;
         }
     }
-    // Behind the oldest version there can be: all ones, then one byte more.
+    // Seek past the oldest possible version: all ones, plus one more byte.
     cell.extend_from_slice(&[0xff; VERSION_BYTES]);
     cell.push(0);
     cursor.seek(cell);

@@ -1,40 +1,42 @@
-//! What can go wrong in storage, named by what the caller can do about it.
+//! Storage errors, classified by what the caller can do about them.
 
 use std::path::PathBuf;
 
 /// An error of the store or of an engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// An earlier write or sync failed, so that nothing more may be acknowledged: every later commit is refused.
-    /// The node must stop serving writes; only a restart (after the disk is well again) clears it.
+    /// An earlier write or sync failed, so no further write may be acknowledged, and every later commit is
+    /// rejected. The node must stop serving writes. Only a restart, after the disk has been fixed, clears
+    /// this state.
     #[error("storage is poisoned since a write failed: {reason}")]
     Poisoned { reason: String },
-    /// The disk has no room for it. Nothing was written; it may be tried again when there is.
+    /// The disk is full. Nothing was written, and the write may be retried once space is available.
     #[error("the disk is full: {what}")]
     Full { what: String },
-    /// Bytes on disk are not what this program writes. The read fails; other keys may be well.
+    /// Data on disk is corrupt. This read fails, but other keys may be intact.
     #[error("damaged data on disk: {what}")]
     Damaged {
-        /// What was found where something else was expected.
+        /// A description of the corruption.
         what: String,
     },
-    /// Rows of what is read may be lost here, and have not come back from other replicas yet: ask these.
+    /// This node may have lost some of the requested rows, and anti-entropy has not restored them yet. Read
+    /// from other replicas.
     #[error("rows may be lost here, and have not come back from other replicas yet")]
     Incomplete,
-    /// The directory was written by another version of the on-disk format. Its data was not touched.
+    /// The directory uses another version of the on-disk format. Its data was not modified.
     #[error(
         "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
     )]
     UnknownFormat {
-        /// What the directory says.
+        /// The directory's format version.
         found: String,
-        /// What this program reads and writes.
+        /// The format version that this program reads and writes.
         supported: u32,
     },
     /// Another process has the data directory open.
     #[error("the data directory {} is in use by another process", dir.display())]
     InUse { dir: PathBuf },
-    /// The operating system or the engine refused a read or the opening of the directory.
+    /// The operating system or the engine failed to perform a read or to open the directory.
     #[error("storage failed: {what}")]
     Failed { what: String },
 }

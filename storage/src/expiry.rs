@@ -1,4 +1,4 @@
-//! The expiry index: which rows expire when.
+//! The expiry index: rows ordered by expiry time.
 
 use crate::encode::{decode_expiry_key, put_expiry_key};
 use crate::engine::{Advance, Engine};
@@ -8,31 +8,33 @@ use crate::key::KeyRef;
 use crate::row::{Body, Cell, Row};
 use crate::version::{UnixMillis, Version};
 
-/// An entry of the expiry index whose time has come.
+/// An expiry index entry that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// When the row expired, or the first of its siblings that was not swept then.
+    /// The expiry time of the row, or of its earliest sibling that had not been swept when the entry was
+    /// written.
     pub expiry: UnixMillis,
     pub db: u8,
     pub key: Vec<u8>,
-    /// Its cell: the register, or an actor's siblings.
+    /// The row's cell: the register, or an actor's siblings.
     pub cell: Cell,
     pub version: Version,
 }
 
-/// A place in the expiry index: where [`Store::expired_behind`](crate::Store::expired_behind) goes on.
+/// A position in the expiry index, from which [`Store::expired_behind`](crate::Store::expired_behind)
+/// continues.
 #[derive(Clone, Debug)]
 pub struct ExpiryCursor(pub(crate) Vec<u8>);
 
 impl ExpiryCursor {
-    /// Behind all entries that are due at `now`.
+    /// The position after all entries that are due at `now`.
     pub fn at(now: UnixMillis) -> ExpiryCursor {
         ExpiryCursor(now.0.saturating_add(1).to_be_bytes().to_vec())
     }
 }
 
-/// The first `limit` entries behind the entry `after` that are due at `now`, earliest first, and the last of them as
-/// stored (`after` if there is none).
+/// Returns up to `limit` entries after the index key `after` that are due at `now`, earliest first. Also
+/// returns the index key of the last one, or `after` if there is none.
 pub(crate) fn due(
     engine: &dyn Engine,
     after: Vec<u8>,
@@ -58,7 +60,7 @@ pub(crate) fn due(
     Ok((due, last))
 }
 
-/// Appends the entry of `due`.
+/// Appends the index key of `due`.
 pub(crate) fn put_due(out: &mut Vec<u8>, due: &Due) {
     let key = KeyRef::new(due.db, &due.key);
     let row =

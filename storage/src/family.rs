@@ -1,19 +1,19 @@
-//! The key spaces of a store, which RocksDB calls column families.
+//! The store's column families (RocksDB's term for separate key spaces).
 
-/// The key spaces of a store. The number is the column family's id.
+/// A column family. The discriminant is its ID in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Family {
     /// Rows, by row key.
     Rows = 0,
     /// One entry for each row with an expiry, by time.
     Expiry = 1,
-    /// Small documents by name.
+    /// Small metadata records, by name.
     Meta = 2,
-    /// Keys of which other nodes miss rows, by node.
+    /// Hints: the keys for which another node missed writes, by target node.
     Hints = 3,
     /// The leaves of Merkle trees, by slot.
     Tree = 4,
-    /// Which segments have rows that their tree does not count yet.
+    /// The segments with rows that their Merkle tree does not reflect yet.
     Dirty = 5,
     /// The transaction log: intents and records of transactions that are not finished, by transaction id.
     Transactions = 6,

@@ -1,20 +1,25 @@
-//! Hints: which keys other nodes miss rows of, and the marks of slots where that is no longer known key by key.
+//! Storage for hinted handoff: the keys whose writes other nodes missed, and repair marks for slots where
+//! individual keys are no longer tracked.
 //!
 //! ```text
 //! hint key    target u64 BE | prefix u32 BE | db u8 | key        in the hints family, written blindly
-//! hint value  clock of the row missed u64 BE | stamp u64 BE
-//! mark        "storage.mark.NNNNN" (slot) = clock, u64 BE        in the meta family, written blindly
+//! hint value  missed timestamp u64 BE | stamp u64 BE
+//! mark        "storage.mark.NNNNN" (slot) = timestamp, u64 BE    in the meta family, written blindly
 //! ```
 //!
-//! Hints are a set of keys per target, not a log: a key written a thousand times is one hint. They are committed with the
-//! row they are of. What is kept of them in memory, the *book*, is what a commit needs to stay blind: per target the
-//! hashes of its keys (so that counts and bytes are right without reading), and the oldest clock.
+//! Hints are a set of keys per target, not a log: a key written a thousand times has one hint. A hint is
+//! committed in the same batch as its row. An in-memory index ([`HintTallies`]) keeps these writes blind. For
+//! each target it holds the key hashes, which give exact counts and sizes without a read, and the oldest
+//! timestamp.
 //!
-//! A hint goes only if its value is still the one that was replayed. Every time a hint is kept it gets a new stamp, so an
-//! equal value means that nothing was missed since, also where hints of older rows come later. Whoever removes hints, marks
-//! or rows that were kept for others looks them up first, which may take the disk its time, and is told meanwhile what
-//! commits keep ([`Removal`]). Only to write what is then left to remove are the commits that carry hints shut out, which
-//! among themselves may overlap. Commits without hints take no lock.
+//! A hint is removed only if its value still equals the one that was replayed. Every write of a hint assigns
+//! a new sequence number (`stamp`), so an equal value means that no write was missed since, even if hints for
+//! older rows arrive later.
+//!
+//! Removal of hints, repair marks or fallback rows is optimistic ([`Removal`]). The remover first reads them,
+//! which may be slow, while concurrent commits record the hints that they add. Commits that carry hints may
+//! overlap each other, and are blocked only while the remaining removals are written. Commits without hints
+//! take no lock.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -30,76 +35,78 @@ use crate::family::Family;
 use crate::key::{KeyRef, SLOTS, Slot};
 use crate::version::{Hlc, Version};
 
-/// Bytes of a hint's value.
+/// Length of a hint's value.
 pub(crate) const VALUE_BYTES: usize = 16;
-/// Bytes before the key in a hint's key.
+/// Length of the fields that precede the user key in a hint's key.
 const HEAD_BYTES: usize = 8 + 4 + 1;
-/// What a hint costs beside its key: the rest of its entry, the engine's own, and the hash in the book.
+/// Estimated size of a hint beyond its key: the rest of its entry, engine overhead, and its hash in the
+/// index.
 const OVERHEAD_BYTES: u64 = 64;
 const MARK_PREFIX: &str = "storage.mark.";
 
-/// A key that a node misses rows of.
+/// A key for which a node missed writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Hint {
     pub db: u8,
     pub key: Vec<u8>,
-    /// The clock of the row missed, of several the last that was told.
+    /// Timestamp of the missed row; if there are several, the one recorded last.
     pub missed: Hlc,
-    /// Tells it from a hint of the key kept before or after.
+    /// Sequence number that distinguishes this hint from earlier and later hints for the same key.
     pub stamp: u64,
 }
 
 impl Hint {
-    /// What is stored of a hint beside its key.
+    /// Encodes a hint's value.
     pub(crate) fn value(missed: Hlc, stamp: u64) -> [u8; VALUE_BYTES] {
         (u128::from(missed.0) << 64 | u128::from(stamp)).to_be_bytes()
     }
 
-    /// The key with its place on the ring.
+    /// The key with its ring position.
     pub fn key(&self) -> KeyRef<'_> {
         KeyRef::new(self.db, &self.key)
     }
 }
 
-/// What hints there are for one node.
+/// Statistics on the hints for one target node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HintStats {
-    /// The node that misses the rows.
+    /// The node that missed the writes.
     pub target: u64,
     pub keys: u64,
-    /// The bytes they take, about.
+    /// Approximate size of the hints.
     pub bytes: u64,
-    /// No hint is of an older row; exact as of the last pass of [`crate::Store::expire_hints`].
+    /// Lower bound on the missed timestamps; exact as of the last pass of [`crate::Store::expire_hints`].
     pub oldest: Hlc,
-    /// All hints of the node kept from now on have this stamp or a greater one.
+    /// Lower bound on the sequence numbers of all future hints for this node.
     pub next_stamp: u64,
 }
 
-/// What has become of hints since the store was opened.
+/// Hint counters since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintCounts {
-    /// Bytes that all hints take now, about.
+    /// Approximate current size of all hints.
     pub bytes: u64,
-    /// Committed, those of a key that had one already included.
+    /// Hints committed, including those that replaced a hint for the same key.
     pub kept: u64,
-    /// Removed after their target had the rows.
+    /// Hints removed after delivery to their target.
     pub replayed: u64,
-    /// Not kept, for want of room or because the target is gone too long; the slots are marked.
+    /// Hints not stored, because the size limit was reached or the target has been down too long. Their slots
+    /// are marked for repair.
     pub dropped: u64,
-    /// Removed because they had become too old; the slots are marked.
+    /// Hints removed because of their age. Their slots are marked for repair.
     pub expired: u64,
-    /// Keys whose rows were removed after their owners had them.
+    /// Keys whose fallback rows were deleted after handoff to their owners.
     pub forgotten: u64,
 }
 
-/// How far [`crate::Store::expire_hints`] has come.
+/// The progress of a pass of [`crate::Store::expire_hints`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryPass {
-    /// Nodes that own nothing any more: hints for them go, however new.
+    /// Nodes that no longer own any slot. Their hints are removed regardless of age.
     gone: BTreeSet<u64>,
-    /// The last hint looked at; empty at the beginning.
+    /// The key of the last hint examined; initially empty.
     after: Vec<u8>,
-    /// The oldest hint seen of each target.
+    /// The oldest missed timestamp seen for each target.
     oldest: BTreeMap<u64, Hlc>,
 }
 
@@ -120,7 +127,7 @@ pub(crate) fn mark_name(slot: Slot) -> String {
     format!("{MARK_PREFIX}{slot:05}")
 }
 
-/// Target and hint of an entry.
+/// Decodes an entry into its target and its hint.
 fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
     let parts = key.split_first_chunk::<8>().and_then(|(target, rest)| {
         let (_prefix, rest) = rest.split_first_chunk::<4>()?;
@@ -132,7 +139,8 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
     parts.ok_or_else(|| StorageError::damaged("a hint does not parse"))
 }
 
-/// Up to `limit` hints of `target` behind `after` (from the first on, if that is `None`), in order of position.
+/// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
+/// `None`.
 pub(crate) fn page(
     engine: &dyn Engine,
     target: u64,
@@ -159,7 +167,7 @@ pub(crate) fn page(
     Ok(hints)
 }
 
-/// The marked slots, ascending, with the clock up to which rows may be missing.
+/// The slots marked for repair, ascending, each with the timestamp up to which rows may be missing.
 pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageError> {
     let end = mark_name(SLOTS);
     let mut marks = Vec::new();
@@ -175,17 +183,18 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
     Ok(marks)
 }
 
-/// What is known in memory of one target's hints.
+/// The in-memory index of one target's hints.
 #[derive(Debug, Default)]
 struct Tally {
-    /// By hash, the oldest clock that was missed; 0 if that is not known, since the store was opened in between.
+    /// The oldest missed timestamp, by key hash; 0 if it is unknown because the store has been reopened
+    /// since.
     keys: HashMap<u64, Hlc>,
     bytes: u64,
     oldest: Hlc,
 }
 
 impl Tally {
-    /// Takes a hint in. Answers how many bytes it adds.
+    /// Adds a hint. Returns the number of bytes added.
     fn add(&mut self, hash: u64, key_len: usize, missed: Hlc) -> u64 {
         self.oldest = if self.keys.is_empty() { missed } else { self.oldest.min(missed) };
         let known = self.keys.entry(hash).and_modify(|first| *first = missed.min(*first));
@@ -196,7 +205,7 @@ impl Tally {
         bytes
     }
 
-    /// Takes a hint out. Answers how many bytes that frees.
+    /// Removes a hint. Returns the number of bytes freed.
     fn remove(&mut self, hash: u64, key_len: usize) -> u64 {
         if self.keys.remove(&hash).is_none() {
             return 0;
@@ -211,19 +220,19 @@ fn bytes_of(key_len: usize) -> u64 {
     key_len as u64 + OVERHEAD_BYTES
 }
 
-/// What the store knows of its hints without reading them.
+/// The in-memory index of all hints.
 #[derive(Debug, Default)]
 pub(crate) struct HintTallies {
-    /// Shared by commits that carry hints, exclusive while a removal is written.
+    /// Held shared by commits that carry hints, and exclusively while a removal is written.
     order: RwLock<()>,
-    /// Removals take turns.
+    /// Serializes removals.
     removing: Mutex<()>,
-    /// What was kept since the removal under way has begun.
+    /// The hints and repair marks committed since the current removal began.
     kept_since: Mutex<Option<Kept>>,
     tallies: Mutex<BTreeMap<u64, Tally>>,
-    /// Targets that no hints are kept for.
+    /// Targets for which no hints are stored.
     closed: RwLock<BTreeSet<u64>>,
-    /// The stamp of the next hint.
+    /// The sequence number of the next hint.
     stamp: AtomicU64,
     bytes: AtomicU64,
     bytes_max: AtomicU64,
@@ -235,7 +244,7 @@ pub(crate) struct HintTallies {
 }
 
 impl HintTallies {
-    /// The book of the hints in `engine`, all of which are read.
+    /// Builds the index by reading all hints in `engine`.
     pub(crate) fn open(engine: &dyn Engine, bytes_max: u64) -> Result<HintTallies, StorageError> {
         let mut tallies: BTreeMap<u64, Tally> = BTreeMap::new();
         let (mut bytes, mut newest_stamp) = (0, 0);
@@ -258,7 +267,8 @@ impl HintTallies {
         })
     }
 
-    /// Adds a hint to `batch` if there is room for it, else a mark. Answers whether it is a hint.
+    /// Adds a hint to `batch` if the limits allow it; otherwise marks the slot for repair. Returns whether a
+    /// hint was added.
     pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
         let has_room = !self.closed.read().contains(&target) && (!is_full || self.has(target, key.hash64()));
@@ -274,37 +284,39 @@ impl HintTallies {
         self.tallies.lock().get(&target).is_some_and(|tally| tally.keys.contains_key(&hash))
     }
 
-    /// The oldest clock of a key with `hash` that `target` misses, if there is a hint and that is known; else 0.
+    /// The oldest timestamp that `target` missed for the key with `hash`; 0 if there is no hint or the
+    /// timestamp is unknown.
     pub(crate) fn first_missed(&self, target: u64, hash: u64) -> Hlc {
         let tallies = self.tallies.lock();
         tallies.get(&target).and_then(|tally| tally.keys.get(&hash)).copied().unwrap_or_default()
     }
 
-    /// Whether any target has a hint of the key with `hash`.
+    /// Whether any target has a hint for the key with `hash`.
     pub(crate) fn has_any(&self, hash: u64) -> bool {
         self.tallies.lock().values().any(|tally| tally.keys.contains_key(&hash))
     }
 
-    /// To be held by a commit that carries hints or marks, from before it writes until they are noted.
+    /// A commit that carries hints or repair marks must hold this guard from before its write until they are
+    /// recorded here.
     pub(crate) fn commit(&self) -> RwLockReadGuard<'_, ()> {
         self.order.read()
     }
 
-    /// A removal begins. It may take the time to read: no commit waits for it.
+    /// Begins a removal. The caller may then read from disk without blocking commits.
     pub(crate) fn begin_removal(&self) -> Removal<'_> {
         let turn = self.removing.lock();
         *self.kept_since.lock() = Some(Kept::default());
         Removal { book: self, _turn: turn }
     }
 
-    /// These slots are marked, durably.
+    /// Records that `slots` are durably marked for repair.
     pub(crate) fn note_marked(&self, slots: &[Slot]) {
         if let Some(kept) = self.kept_since.lock().as_mut() {
             kept.marks.extend(slots);
         }
     }
 
-    /// The hints of a batch are committed.
+    /// Records the hints of a committed batch.
     pub(crate) fn note_kept(&self, hints: &[StagedHint]) {
         if let Some(kept) = self.kept_since.lock().as_mut() {
             kept.hints.extend(hints.iter().map(|hint| hint.hash));
@@ -318,12 +330,12 @@ impl HintTallies {
         self.kept.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
-    /// Hints there was no room for are marked.
+    /// Counts hints that were replaced by repair marks for lack of capacity.
     pub(crate) fn note_dropped(&self, hints: u64) {
         self.dropped.fetch_add(hints, Ordering::Relaxed);
     }
 
-    /// Hints are removed: replayed ones, or too old.
+    /// Records the removal of replayed or expired hints.
     pub(crate) fn note_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
         let mut tallies = self.tallies.lock();
         for (target, hint) in hints {
@@ -335,12 +347,13 @@ impl HintTallies {
         counter.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
-    /// The rows of a key were removed.
+    /// Counts a key whose fallback rows were deleted.
     pub(crate) fn note_forgotten(&self) {
         self.forgotten.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A pass over all hints has found these to be the oldest. Hints that came meanwhile are younger than the pass.
+    /// Records the oldest timestamps found by a pass over all hints. Hints added during the pass are newer
+    /// than the pass.
     pub(crate) fn note_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
         for (target, tally) in self.tallies.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
@@ -349,7 +362,7 @@ impl HintTallies {
         }
     }
 
-    /// The targets that have hints, by id.
+    /// Statistics for each target that has hints, ordered by node ID.
     pub(crate) fn stats(&self) -> Vec<HintStats> {
         let next_stamp = self.stamp.load(Ordering::Relaxed);
         let tallies = self.tallies.lock();
@@ -387,35 +400,35 @@ impl HintTallies {
     }
 }
 
-/// What commits have kept while a removal was looking.
+/// The hints and repair marks that were committed while a removal was reading.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
-    /// The hashes of keys that some node misses: no more than the book has.
+    /// Hashes of the hinted keys; at most as many as the index holds.
     hints: HashSet<u64>,
     marks: BTreeSet<Slot>,
 }
 
 impl Kept {
-    /// Whether there is a hint of a key with `hash` that the removal may not have seen.
+    /// Whether the key with `hash` has a hint that the removal may not have seen.
     pub(crate) fn has_hint(&self, hash: u64) -> bool {
         self.hints.contains(&hash)
     }
 
-    /// Whether `slot` was marked anew.
+    /// Whether `slot` was marked for repair again.
     pub(crate) fn has_mark(&self, slot: Slot) -> bool {
         self.marks.contains(&slot)
     }
 }
 
-/// A removal under way. One at a time: the next waits until this is dropped.
+/// A removal in progress. Only one runs at a time: the next blocks until this one is dropped.
 pub(crate) struct Removal<'a> {
     book: &'a HintTallies,
     _turn: MutexGuard<'a, ()>,
 }
 
 impl Removal<'_> {
-    /// Has `write` remove what was found, but for what was kept meanwhile. No commit that carries hints is under way then,
-    /// and those that come wait: `write` must not read the disk, nor wait for it.
+    /// Calls `write` to remove the entries found, except those that were committed in the meantime. Commits
+    /// that carry hints are blocked during the call, so `write` must not read from or wait for the disk.
     pub(crate) fn finish<T>(self, write: impl FnOnce(&Kept) -> T) -> T {
         let _alone = self.book.order.write();
         let kept = mem::take(&mut *self.book.kept_since.lock()).unwrap_or_default();
@@ -429,7 +442,7 @@ impl Drop for Removal<'_> {
     }
 }
 
-/// The next `limit` hints of a pass, of all targets.
+/// The next `limit` hints of a pass, across all targets.
 pub(crate) fn next_of_pass(
     engine: &dyn Engine,
     pass: &mut ExpiryPass,
@@ -453,7 +466,7 @@ pub(crate) fn next_of_pass(
 }
 
 impl ExpiryPass {
-    /// A pass that also removes all hints for these nodes, which own nothing any more.
+    /// A pass that also removes all hints for the `gone` nodes, which no longer own any slot.
     #[must_use]
     pub fn without(gone: BTreeSet<u64>) -> ExpiryPass {
         ExpiryPass { gone, ..ExpiryPass::default() }
@@ -463,7 +476,7 @@ impl ExpiryPass {
         self.gone.contains(&target)
     }
 
-    /// Takes a hint in that stays.
+    /// Records a hint that has not expired.
     pub(crate) fn keep(&mut self, target: u64, missed: Hlc) {
         let oldest = self.oldest.entry(target).or_insert(missed);
         *oldest = missed.min(*oldest);

@@ -1,4 +1,4 @@
-//! Deletion horizons: up to which version a database was flushed.
+//! Flush versions: for each database, the version up to which FLUSHDB has deleted all rows.
 
 use std::sync::Arc;
 
@@ -7,31 +7,32 @@ use arc_swap::ArcSwap;
 use crate::error::StorageError;
 use crate::version::{Hlc, Version};
 
-/// How many databases a horizon can stand for: the database number is one byte of the row key.
+/// Maximum number of databases: the database number is one byte of the row key.
 pub(crate) const DATABASES_MAX: usize = 256;
 const VERSION_BYTES: usize = 16;
 
-/// The horizon of every database, shared with the compaction filter. Only ever rises.
+/// The flush version of every database, shared with the compaction filter. Flush versions only increase.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Horizons(Arc<ArcSwap<Vec<Version>>>);
 
 impl Horizons {
-    /// The horizon of `db`, [`Version::ZERO`] if it was never flushed.
+    /// The flush version of `db`; [`Version::ZERO`] if it was never flushed.
     pub(crate) fn of(&self, db: u8) -> Version {
         of(&self.0.load(), db)
     }
 
-    /// All of them, by database number; databases past the end were never flushed.
+    /// All flush versions, by database number. Databases past the end were never flushed.
     pub(crate) fn all(&self) -> Arc<Vec<Version>> {
         self.0.load_full()
     }
 
-    /// Puts `merged` (from [`Horizons::merged_with`]) in force.
+    /// Installs `merged`, the result of [`Horizons::merged_with`].
     pub(crate) fn store(&self, merged: Vec<Version>) {
         self.0.store(Arc::new(merged));
     }
 
-    /// The later of the present and of `others`, for each database; `None` if that is the present.
+    /// The maximum of the current flush version and `others`, for each database; `None` if none would
+    /// increase.
     pub(crate) fn merged_with(&self, others: &[Version]) -> Option<Vec<Version>> {
         let mut merged = self.all().to_vec();
         let known = others.len().min(DATABASES_MAX);
@@ -49,12 +50,13 @@ impl Horizons {
     }
 }
 
-/// The horizon of `db` among all, by database number: [`Version::ZERO`] if it was never flushed.
+/// Looks up `db` in `horizons`, which is indexed by database number; [`Version::ZERO`] if it was never
+/// flushed.
 pub(crate) fn of(horizons: &[Version], db: u8) -> Version {
     horizons.get(usize::from(db)).copied().unwrap_or_default()
 }
 
-/// The document: sixteen bytes a database, from 0 on.
+/// Encodes the metadata record: 16 bytes per database, starting at database 0.
 pub(crate) fn encode(horizons: &[Version]) -> Vec<u8> {
     let mut out = Vec::with_capacity(horizons.len() * VERSION_BYTES);
     for horizon in horizons {
@@ -64,7 +66,7 @@ pub(crate) fn encode(horizons: &[Version]) -> Vec<u8> {
     out
 }
 
-/// Reads the document.
+/// Decodes the metadata record.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Version>, StorageError> {
     let damaged = || StorageError::damaged("the horizons document does not parse");
     let (versions, rest) = bytes.as_chunks::<VERSION_BYTES>();

@@ -1,41 +1,41 @@
-//! HyperLogLogs: what was added to one in different places is merged.
+//! HyperLogLog as a CRDT: additions made on different nodes merge.
 //!
-//! A HyperLogLog is a string. It is the one Redis has, so it can be copied from there and back:
+//! A HyperLogLog is a string in Redis's format, so it can be copied to and from Redis:
 //!
 //! ```text
-//! "HYLL" | encoding u8 | 3 unused | count u64 LE, of no use if its highest bit is set | 16384 registers
+//! "HYLL" | encoding u8 | 3 unused | cached count u64 LE, invalid if its highest bit is set | 16384 registers
 //! ```
 //!
-//! The registers have 6 bits each, from the lowest bit of the first byte on (encoding 0, dense), or are runs (1, sparse). Both are read,
-//! and the dense one is written. The count is never used.
+//! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
+//! (sparse) is run-length encoded. Gyre reads both, writes the dense one, and never uses the cached count.
 //!
-//! Each process that adds something has a cell of its own for that, an element. The key's string is the greatest of each register, in the cells
-//! and in the string that was there before.
+//! Each process records its additions in its own cell, which is an element. The key's value is the
+//! register-wise maximum of these cells and of the string that the key held before.
 
 use crate::elements::{Elements, Kind, Place};
 
-/// So many bits of a hash choose the register.
+/// Number of hash bits that select the register.
 pub const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
-/// Before the registers. The count is of no use.
+/// The header before the registers, with the cached count marked invalid.
 const HEADER: &[u8; 16] = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80";
 const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
 
-/// A string is no HyperLogLog.
+/// The string is not a valid HyperLogLog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoHyperLogLog {
     #[error("WRONGTYPE Key is not a valid HyperLogLog string value.")]
     Other,
-    /// It began like one.
+    /// The header is valid, but the body is not.
     #[error("INVALIDOBJ Corrupted HLL object detected")]
     Corrupt,
 }
 
-/// The registers, as the dense string.
+/// The registers, in the dense encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HyperLogLog(Vec<u8>);
 
-/// Nothing was added.
+/// An empty HyperLogLog.
 impl Default for HyperLogLog {
     fn default() -> HyperLogLog {
         let mut dense = HEADER.to_vec();
@@ -45,7 +45,7 @@ impl Default for HyperLogLog {
 }
 
 impl HyperLogLog {
-    /// Reads a string, of either encoding.
+    /// Parses a string in either encoding.
     pub fn read(string: &[u8]) -> Result<HyperLogLog, NoHyperLogLog> {
         let (header, body) = string.split_first_chunk::<16>().ok_or(NoHyperLogLog::Other)?;
         match header {
@@ -57,17 +57,17 @@ impl HyperLogLog {
         }
     }
 
-    /// The dense string.
+    /// The dense encoding.
     pub fn into_string(self) -> Vec<u8> {
         self.0
     }
 
-    /// Register `index` is `rank` at least. Answers whether that is new.
+    /// Raises register `index` to at least `rank`. Returns whether it changed.
     pub fn raise(&mut self, index: usize, rank: u8) -> bool {
         let (byte, shift) = (HEADER.len() + index * 6 / 8, index * 6 % 8);
         let Some([low, rest @ ..]) = self.0.get_mut(byte..) else { return false };
         let (mut none, rank) = (0, u16::from(rank & 63));
-        // The last register ends with its byte.
+        // The last register ends on a byte boundary, so no byte follows it.
         let high = rest.first_mut().unwrap_or(&mut none);
         let word = u16::from_le_bytes([*low, *high]);
         let is_new = word >> shift & 63 < rank;
@@ -77,18 +77,18 @@ impl HyperLogLog {
         is_new
     }
 
-    /// Takes in all that was added to `other`. Answers whether something of that is new.
+    /// Merges `other` into `self`. Returns whether any register changed.
     pub fn merge(&mut self, other: &HyperLogLog) -> bool {
         (0..).zip(other.registers()).fold(false, |is_new, (index, rank)| self.raise(index, rank) || is_new)
     }
 
-    /// All registers, in their order.
+    /// All registers, in index order.
     pub fn registers(&self) -> impl Iterator<Item = u8> {
         let (threes, _) = self.0.get(HEADER.len()..).unwrap_or_default().as_chunks::<3>();
         threes.iter().flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
     }
 
-    /// What the register's `value` is together with the cells among `elements`; `None` if there is nothing.
+    /// The merge of the key's string `value` with the cells in `elements`; `None` if there is neither.
     pub(crate) fn shown(value: Option<&[u8]>, elements: &Elements) -> Option<Vec<u8>> {
         let mut cells =
             elements.iter(Kind::Sketch, 0).filter_map(|cell| HyperLogLog::read(cell.value()).ok());
@@ -96,7 +96,7 @@ impl HyperLogLog {
             Some(value) => HyperLogLog::read(value),
             None => Ok(cells.next()?),
         };
-        // A string of another kind wins, as over counters.
+        // A string that is not a HyperLogLog takes precedence, as it does over counters.
         let Ok(mut all) = first else { return value.map(<[u8]>::to_vec) };
         for cell in cells {
             all.merge(&cell);
@@ -106,13 +106,14 @@ impl HyperLogLog {
 }
 
 impl Place {
-    /// The place of what `actor` has added to a HyperLogLog.
+    /// The ID of the element that holds the HyperLogLog additions of `actor`.
     pub fn sketch(actor: u64) -> Place {
         Place { kind: Kind::Sketch, at: actor.into() }
     }
 }
 
-/// `00nnnnnn`: n + 1 zeros. `01nnnnnn nnnnnnnn`: as many. `1vvvvvnn`: n + 1 times v + 1.
+/// Decodes the sparse encoding. `00nnnnnn` and `01nnnnnn nnnnnnnn`: n + 1 zeros. `1vvvvvnn`: n + 1 registers
+/// of value v + 1.
 fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
     let (mut all, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
     while let Some(byte) = bytes.next() {

@@ -1,8 +1,9 @@
-//! Slots of which rows may be missing here.
+//! Incomplete slots: those for which this node may have lost rows.
 //!
-//! After damage on the disk, or when a node goes on with an older copy of what it had, it may lack rows that it has acknowledged.
-//! Reads of such a slot fail, so that coordinators ask others, until repair has compared it with every other replica. It is
-//! [marked](crate::Store::marked_slots) for that, and goes with its mark.
+//! After disk corruption, or after starting from a stale copy of its data, a node may lack rows that it has
+//! acknowledged. Reads of an affected slot fail, so that coordinators use other replicas, until anti-entropy
+//! with every other replica has completed. The slot is [marked for repair](crate::Store::marked_slots), and
+//! becomes complete when that mark is removed.
 //!
 //! ```text
 //! "storage.incomplete" = 2,048 bytes: one bit per slot, lowest first     in the meta family
@@ -25,13 +26,13 @@ const META_INCOMPLETE: &str = "storage.incomplete";
 /// The incomplete slots of a store.
 #[derive(Debug, Default)]
 pub(crate) struct Incomplete {
-    /// Spares reads a look at the set.
+    /// Fast path: lets reads skip the set while it is empty.
     is_any: AtomicBool,
     slots: ArcSwap<SlotSet>,
 }
 
 impl Incomplete {
-    /// What `engine` holds.
+    /// Loads the set from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<Incomplete, StorageError> {
         let incomplete = Incomplete::default();
         if let Some(bytes) = engine.get(Family::Meta, META_INCOMPLETE.as_bytes())? {
@@ -43,7 +44,8 @@ impl Incomplete {
         Ok(incomplete)
     }
 
-    /// To be called after something was read of `slots`: they are incomplete before rows go missing.
+    /// Fails if any of `slots` is incomplete. Call it after the read, because slots are declared incomplete
+    /// before rows disappear.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_any.load(Ordering::Acquire) {
             let incomplete = self.slots.load();
@@ -58,7 +60,7 @@ impl Incomplete {
         self.slots.load_full()
     }
 
-    /// Puts `slots` in force; they are stored.
+    /// Installs `slots`, which must already be persisted.
     pub(crate) fn store(&self, slots: SlotSet) {
         let is_any = !slots.is_empty();
         self.slots.store(Arc::new(slots));
@@ -66,7 +68,7 @@ impl Incomplete {
     }
 }
 
-/// Adds the document of `slots` to `batch`.
+/// Adds the metadata record for `slots` to `batch`.
 pub(crate) fn put(slots: &SlotSet, batch: &mut Batch) {
     batch.put_meta(META_INCOMPLETE, &slots.to_bytes());
 }

@@ -1,10 +1,10 @@
-//! Keys and where they stand on the ring: slot, position, row-key prefix.
+//! Keys and their location on the ring: slot, position and row key prefix.
 
 use std::io::Cursor;
 
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-/// How many slots the ring is cut into, as in Redis Cluster.
+/// Number of slots in the ring, as in Redis Cluster.
 pub const SLOTS: u16 = 16_384;
 
 /// The limit on the [`repeated_name_bytes`] of one commit.
@@ -21,24 +21,25 @@ pub fn repeated_name_bytes(name: &[u8], rows: usize) -> usize {
 /// One of the 16,384 arcs of the ring. Always below [`SLOTS`].
 pub type Slot = u16;
 
-/// How much of a key's record is wanted.
+/// A projection: the part of a key's record that a read needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Extent<'a> {
-    /// All of it, however long it takes to put a large collection together.
+    /// The whole record, however long it takes to load a large collection.
     #[default]
     Whole,
-    /// All of it, if that is at hand. Else whoever asks is told so, and may do with less.
+    /// The whole record, if it is available without a slow load. Otherwise the read reports that, and the
+    /// caller may request less.
     Ready,
-    /// The elements at these [places](crate::Place::put), and of what kinds there are more.
+    /// The elements with these [encoded IDs](crate::Place::put), and the kinds that have other elements.
     Places(&'a [u8]),
 }
 
 impl Extent<'_> {
-    /// No element: whether the key is there, of what type, and until when.
+    /// No elements: only the key's existence, type and expiry.
     pub const HEAD: Extent<'static> = Extent::Places(&[]);
 }
 
-/// A key of a database together with its place on the ring, computed once where the key enters the node.
+/// A key with its database and its ring position, which is computed once when the key enters the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyRef<'a> {
     /// The database number of `SELECT`; part of the row key, not of the slot.
@@ -46,22 +47,22 @@ pub struct KeyRef<'a> {
     pub key: &'a [u8],
     /// The top 64 bits of the key's position: 14 bits of slot, then 50 bits of murmur3.
     pub position: u64,
-    /// What whoever reads the key wants of it.
+    /// The projection that a read of the key returns.
     pub extent: Extent<'a>,
 }
 
 impl<'a> KeyRef<'a> {
-    /// Places `key` of database `db` on the ring.
+    /// Computes the ring position of `key` in database `db`.
     pub fn new(db: u8, key: &'a [u8]) -> KeyRef<'a> {
         KeyRef::at(db, key, position(key))
     }
 
-    /// The key whose position is known.
+    /// Creates a key whose position is already known.
     pub const fn at(db: u8, key: &'a [u8], position: u64) -> KeyRef<'a> {
         KeyRef { db, key, position, extent: Extent::Whole }
     }
 
-    /// The same key, of which so much is wanted.
+    /// The same key with the projection `extent`.
     #[must_use]
     pub fn to(self, extent: Extent<'a>) -> KeyRef<'a> {
         KeyRef { extent, ..self }
@@ -84,7 +85,8 @@ impl<'a> KeyRef<'a> {
     }
 }
 
-/// The part of `key` that decides its slot: what stands in the first `{…}` if that is not empty, else all of it.
+/// The part of `key` that determines its slot: the content of the first `{…}` if it is not empty, otherwise
+/// the whole key.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };
     let Some(rest) = key.get(open + 1..) else { return key };

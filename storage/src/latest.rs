@@ -1,19 +1,24 @@
-//! How new the newest string of a key may be, without a look at it: a write that comes later must replace it. And how new the
-//! newest change of it may be that is yet to be stored. And of the rare changes that go wrong: how new one may be of which nobody
-//! knows whether it was done, and until when changes were asked for that another node has taken over.
+//! In-memory upper bounds on per-key timestamps, available without a read:
+//!
+//! - the key's latest string write, which a later write must supersede;
+//! - its latest read-modify-write (RMW), which may not be stored yet;
+//! - its latest RMW with an unknown outcome (rare);
+//! - the request time up to which another node has taken over its RMWs in a primary failover (rare).
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::version::Hlc;
 
-/// Buckets of keys: a megabyte. Two writes in a hundred thousand meet another key's that is newer by a millisecond.
+/// Log2 of the number of key buckets, which take 1 MiB. About 2 in 100,000 writes collide with another key's
+/// write that is a millisecond newer.
 const BUCKETS_BITS: u32 = 16;
 
-/// So few that they stay in the processor's cache.
+/// Few enough to stay in the CPU cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
-/// The greatest clock of any register row, and of any change, by buckets of keys. Never too small; too great where another key
-/// of the bucket is newer, and after a start, when only the greatest of all is known.
+/// The highest timestamp of any register row and of any RMW, per bucket of keys. Never an underestimate. It
+/// overestimates if another key in the bucket is newer, and after a restart, when only the store-wide maximum
+/// is known.
 #[derive(Debug)]
 pub(crate) struct Latest {
     floor: Hlc,
@@ -22,7 +27,7 @@ pub(crate) struct Latest {
     doubtful: Rare,
 }
 
-/// The greatest clock of something that seldom happens, by buckets of keys.
+/// The highest timestamp of a rare event, per bucket of keys.
 #[derive(Debug)]
 struct Rare([AtomicU64; RARE_BUCKETS]);
 
@@ -54,7 +59,7 @@ struct Bucket {
 }
 
 impl Latest {
-    /// No row is newer than `floor` so far.
+    /// Creates the bounds for a store that has no row newer than `floor`.
     pub(crate) fn new(floor: Hlc) -> Latest {
         Latest {
             floor,
@@ -64,7 +69,7 @@ impl Latest {
         }
     }
 
-    /// There is a row of `clock` for a key that hashes to `hash`.
+    /// Records a row with timestamp `clock` for the key with `hash`.
     pub(crate) fn raise(&self, hash: u64, clock: Hlc) {
         if let Some(bucket) = self.bucket(hash)
             && bucket.row.load(Ordering::Relaxed) < clock.0
@@ -73,13 +78,14 @@ impl Latest {
         }
     }
 
-    /// No string of a key that hashes to `hash` has a greater clock.
+    /// Upper bound on the timestamps of string writes to the key with `hash`.
     pub(crate) fn row(&self, hash: u64) -> Hlc {
         self.read(hash, |bucket| &bucket.row)
     }
 
-    /// A key that hashes to `hash` is being changed under `clock`. Whoever then reads it has every row whose commit does not find
-    /// this out by [`Latest::change`]: both sides have a full fence between what they write and what they read.
+    /// Records that an RMW with timestamp `clock` begins on the key with `hash`. For any concurrent commit,
+    /// either the RMW's read sees the row, or the commit sees the RMW through [`Latest::change`]: both sides
+    /// execute a full fence between their write and their read.
     pub(crate) fn begin_change(&self, hash: u64, clock: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
             bucket.change.fetch_max(clock.0, Ordering::SeqCst);
@@ -87,27 +93,29 @@ impl Latest {
         fence(Ordering::SeqCst);
     }
 
-    /// No change of a key that hashes to `hash` has a greater clock.
+    /// Upper bound on the timestamps of RMWs of the key with `hash`.
     pub(crate) fn change(&self, hash: u64) -> Hlc {
         self.read(hash, |bucket| &bucket.change)
     }
 
-    /// Another node leads the changes that were asked for until `asked_at` of keys that hash to `hash`.
+    /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
+    /// up to `asked_at`.
     pub(crate) fn take_over(&self, hash: u64, asked_at: Hlc) {
         self.taken_over.raise(hash, asked_at);
     }
 
-    /// No change of a key that hashes to `hash` was taken over that was asked for later.
+    /// Upper bound on the request times of the key's RMWs that another node has taken over.
     pub(crate) fn taken_over_until(&self, hash: u64) -> Hlc {
         self.floor.max(self.taken_over.newest(hash))
     }
 
-    /// Others may hold a change of `clock`, or get it, of a key that hashes to `hash`.
+    /// Records an RMW with an unknown outcome: other replicas may have or may still receive its row, with
+    /// timestamp `clock`.
     pub(crate) fn doubt(&self, hash: u64, clock: Hlc) {
         self.doubtful.raise(hash, clock);
     }
 
-    /// No change of a key that hashes to `hash` is in doubt that has a greater clock.
+    /// Upper bound on the timestamps of the key's RMWs with an unknown outcome.
     pub(crate) fn doubtful(&self, hash: u64) -> Hlc {
         self.floor.max(self.doubtful.newest(hash))
     }

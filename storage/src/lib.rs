@@ -1,4 +1,4 @@
-//! Versioned rows: what a replica stores, how it orders and merges them, and the engines that keep them.
+//! A replica's local storage: versioned rows, their ordering and merge rules, and the storage engines.
 
 mod batch;
 mod cache;

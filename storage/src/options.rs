@@ -1,50 +1,52 @@
-//! How a store is opened.
+//! Options for opening a store.
 
 use std::path::PathBuf;
 
 /// When a commit counts as durable; the `appendfsync` of Redis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FsyncPolicy {
-    /// A commit returns when its rows are on stable storage.
+    /// A commit returns once its rows are on stable storage.
     Always,
-    /// A commit returns when its rows are in the operating system's hands; [`crate::Store::sync`] is called once a
-    /// second. A killed process loses nothing, a power failure at most the last second.
+    /// A commit returns once the operating system has its rows, and [`crate::Store::sync`] is called once per
+    /// second. A process crash loses nothing; a power failure loses at most the last second.
     #[default]
     EverySecond,
-    /// As [`FsyncPolicy::EverySecond`], but nobody syncs: the operating system writes when it likes.
+    /// Like [`FsyncPolicy::EverySecond`], but without syncs: the operating system decides when to write.
     No,
 }
 
-/// What holds the rows that are not in files yet.
+/// The memtable implementation, which holds rows until they are flushed to SST files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Memtable {
-    /// Our own, in buckets by position (`storage/memtable`): inserts take a half of the time.
+    /// Gyre's own, bucketed by ring position (`storage/memtable`). Inserts take half the time.
     #[default]
     Buckets,
-    /// That of RocksDB, which needs nothing of ours.
+    /// RocksDB's default, which needs no custom code.
     SkipList,
 }
 
-/// How a store is opened.
+/// Options for opening a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// The directory; created if it is not there.
+    /// The data directory; created if it does not exist.
     pub dir: PathBuf,
     /// When commits count as durable.
     pub fsync: FsyncPolicy,
-    /// Bytes a memtable may take before it is written to a file.
+    /// Size at which the memtable is flushed to a file.
     pub memtable_bytes: usize,
-    /// What holds the rows before.
+    /// The memtable implementation.
     pub memtable: Memtable,
-    /// Bytes for blocks of table files.
+    /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
-    /// Bytes for the cache of newest rows; 0 is none. A thirty-second of it comes on top, for which keys there are.
+    /// Size of the row cache; 0 disables it. The Bloom filter of keys takes an additional 1/32 of this.
     pub row_cache_bytes: usize,
-    /// A collection with more elements, deleted ones included, is large: who wants it at once is told so if it is not in memory.
+    /// A collection with more elements, including tombstones, is large. If it is not cached, a read that
+    /// cannot wait reports that instead of loading it.
     pub large_elements: usize,
-    /// Bytes that hints may take, about; what comes beyond is dropped and its slot marked.
+    /// Approximate limit on the total size of hints. Further hints are dropped, and their slots are marked
+    /// for repair.
     pub hint_bytes_max: u64,
-    /// Table files that may be open at once; its other files are few.
+    /// Maximum number of open SST files. The store opens only a few other files.
     pub open_tables_max: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: usize,

@@ -1,15 +1,19 @@
-//! Purge horizons: up to which clock the deletions of a slot are over and done with.
+//! GC watermarks: the timestamp up to which each slot's tombstones can be garbage collected.
 //!
-//! A tombstone must stay until every replica has it, or what it deletes comes back. A slot's horizon is a clock up to
-//! which its replicas have agreed that all of them have every row ([`PurgeHorizon::hidden`]); a key that is *dead* at the
-//! horizon ([`Record::without_dead`](crate::Record::without_dead)) is then like one that never was. Nodes do not learn
-//! of that at one moment, so it comes in three steps, each of which waits for all replicas to have taken the one before:
+//! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
+//! watermark is a timestamp up to which its replicas agree that all of them have every row
+//! ([`PurgeHorizon::hidden`]). A key that is *dead* at the watermark
+//! ([`Record::without_dead`](crate::Record::without_dead)) is then treated as if it had never existed.
+//! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
+//! after all replicas have completed the previous one:
 //!
-//! 1. `hidden`: trees leave dead keys out, and reads show them as absent. But an increment does not begin at nothing yet,
-//!    as a replica that still shows the tombstone would void it; it begins a new register, as on an expired key.
-//! 2. `counted`: all replicas hide them, so increments begin at nothing, as on a key that never was.
-//! 3. `purged`: nobody can still add to a counter on a dead register, and what was added before is everywhere
-//!    (another exchange has shown it): their rows may be removed ([`Store::purge`](crate::Store::purge)).
+//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. An increment still writes a new
+//!    register, as on an expired key, because a replica that still sees the tombstone would discard a counter
+//!    based on no register.
+//! 2. `counted`: all replicas hide the dead keys, so increments start from no register, as on a new key.
+//! 3. `purged`: no node can still add to a counter on a dead register, and another anti-entropy session has
+//!    confirmed that all replicas have the earlier additions. The rows may be removed
+//!    ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
 //! "storage.purge.NNNNN" (slot) = hidden u64 BE | counted u64 BE | purged u64 BE      in the meta family
@@ -28,19 +32,20 @@ use crate::version::Hlc;
 
 const PURGE_PREFIX: &str = "storage.purge.";
 
-/// How far the purging of a slot has come: see the [module](self). Each is at most the one before, and never falls.
+/// A slot's GC watermark for each phase; see the [module](self). No field exceeds the one before it, and none
+/// ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeHorizon {
-    /// Dead keys up to here are hidden and left out of trees.
+    /// Keys that are dead at this timestamp are hidden from reads and omitted from Merkle trees.
     pub hidden: Hlc,
-    /// Increments of dead keys up to here begin at nothing.
+    /// Increments treat keys that are dead at this timestamp as new keys.
     pub counted: Hlc,
-    /// Rows of dead keys up to here may be removed.
+    /// The rows of keys that are dead at this timestamp may be removed.
     pub purged: Hlc,
 }
 
 impl PurgeHorizon {
-    /// The later of both, step by step, as far as each step's predecessor allows.
+    /// The maximum of both in each phase, capped by the preceding phase.
     fn raised_to(self, other: PurgeHorizon) -> PurgeHorizon {
         let hidden = self.hidden.max(other.hidden);
         let counted = self.counted.max(other.counted).min(hidden);
@@ -62,12 +67,12 @@ impl PurgeHorizon {
     }
 }
 
-/// The horizon of every slot; empty while no slot has one.
+/// The GC watermark of every slot; empty while no slot has one.
 #[derive(Debug, Default)]
 pub(crate) struct PurgeHorizons(ArcSwap<Vec<PurgeHorizon>>);
 
 impl PurgeHorizons {
-    /// Reads what `engine` holds.
+    /// Loads the watermarks from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<PurgeHorizons, StorageError> {
         let end = name(SLOTS);
         let mut all = Vec::new();
@@ -93,18 +98,18 @@ impl PurgeHorizons {
         self.0.load().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    /// All of them, by slot; empty if there is none.
+    /// All watermarks, by slot; empty if there is none.
     pub(crate) fn all(&self) -> Arc<Vec<PurgeHorizon>> {
         self.0.load_full()
     }
 
-    /// Puts `merged` (from [`PurgeHorizons::merged_with`]) in force.
+    /// Installs `merged`, the result of [`PurgeHorizons::merged_with`].
     pub(crate) fn store(&self, merged: Vec<PurgeHorizon>) {
         self.0.store(Arc::new(merged));
     }
 
-    /// The present ones with `raised` taken in, which is added to `batch`, and the slots whose dead keys are hidden
-    /// further; `None` if nothing rises.
+    /// Merges `raised` with the current watermarks, and adds the updates to `batch`. Returns the merged
+    /// watermarks and the slots whose `hidden` phase advanced, or `None` if nothing advanced.
     pub(crate) fn merged_with(
         &self,
         raised: &[(Slot, PurgeHorizon)],

@@ -1,4 +1,4 @@
-//! Reading one key: the newest row of each cell, and the parts of a long string, put together to a record.
+//! Point reads: assembles a key's record from the newest row of each cell and the parts of a long string.
 
 pub(crate) mod futile;
 pub(crate) mod large;
@@ -16,26 +16,27 @@ use crate::record::{Collection, CounterCell, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell};
 use crate::version::Version;
 
-/// No string is longer: no request is.
+/// Maximum string length; no request can be longer.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
 /// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can only count that
 /// against its memory budget once the read has returned.
 const EXCLUSIVE_BYTES: usize = 16 << 20;
 const NOT_OF_ITS_CELL: &str = "a row's value is not of its cell's kind";
 
-/// Which strings are wanted; the others are left empty.
+/// Which string values a read returns. The others are left empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Strings {
-    /// None but those that counters stand on.
+    /// Only strings that are the base of a counter.
     None,
-    /// Those that are stored in their row.
+    /// Strings that are stored inline in their row.
     Short,
-    /// Also those that stand in parts.
+    /// Also strings that are stored in parts.
     All,
 }
 
-/// What the engine holds of `key`; `None` if it has more than `elements_max` elements, deleted ones included, or finding out would touch the
-/// disk. Putting a long string together counts as that, too: it takes time. `assembling` serializes reads of [`EXCLUSIVE_BYTES`] or more.
+/// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
+/// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so it
+/// counts as disk I/O. `assembling` serializes reads of [`EXCLUSIVE_BYTES`] or more.
 pub(crate) fn newest(
     engine: &dyn Engine,
     key: KeyRef<'_>,
@@ -72,35 +73,35 @@ pub(crate) fn newest(
     Ok(Some(found))
 }
 
-/// What a walk over the rows of one key has found so far. The cells of actors come first; the register row, after them,
-/// completes the record, unless its string stands in the parts that follow.
+/// The accumulated result of a walk over one key's rows. Per-actor cells come first. The register row follows
+/// and completes the record, unless its string is stored in the parts after it.
 #[derive(Default)]
 pub(crate) struct Found {
     cells: RecordBuilder<'static>,
-    /// How many sibling cells there were.
+    /// Number of sibling cells seen.
     sibling_cells: usize,
-    /// How many elements, deleted ones included, but for those that were [left out](large::Choice).
+    /// Number of elements seen, including tombstones but not those that were [omitted](large::Choice).
     elements: usize,
     long: Option<Long>,
     complete: Option<Record>,
     /// The length of the long string that the record lacks, or 0.
     cut_bytes: usize,
-    /// How long the string is, if it was not wanted.
+    /// The length of the string, if it was omitted because the caller did not request it.
     pub(crate) bytes_left_out: usize,
 }
 
-/// A record whose string is being put together.
+/// A record whose string is being assembled from parts.
 struct Long {
     version: Version,
     next_part: u32,
-    /// As long as the record will be, and how much of it is there.
+    /// The buffer, allocated at the record's final length. `filled` bytes of it are written.
     record: Arc<[u8]>,
     filled: usize,
     elements: Option<Arc<Collection>>,
 }
 
 impl Found {
-    /// Takes in the newest row of a cell, or a part. Answers how to go on.
+    /// Consumes the newest row of a cell, or a part. Returns where the walk continues.
     pub(crate) fn take(
         &mut self,
         key: &RowKey<'_>,
@@ -126,7 +127,7 @@ impl Found {
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);
                 let mut register = register.ok_or_else(|| StorageError::damaged(NOT_OF_ITS_CELL))?;
-                // A string that was put in chunks is there.
+                // A string that was copied into chunks is read from the chunks.
                 let is_in_chunks = self.cells.is_rewritten_since(key.version);
                 if is_in_chunks || strings == Strings::None && !self.cells.has_counters() {
                     let bytes = register.value.map_or(0, <[u8]>::len) + value.in_parts;
@@ -153,7 +154,7 @@ impl Found {
     fn take_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
         let Some(long) = &mut self.long else { return Ok(Advance::NextKey) };
         if key.version > long.version {
-            // Of a row that is still to come.
+            // This part belongs to a row that is not committed yet.
             return Ok(Advance::Next);
         }
         if key.version == long.version && key.part == Some(long.next_part) {
@@ -166,27 +167,27 @@ impl Found {
         Ok(Advance::NextCell)
     }
 
-    /// Whether the register row was seen, with its string; only older versions follow.
+    /// Whether the register row and its string have been read. Only older versions follow.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.is_some()
     }
 
-    /// Whether the record lacks its string, which is long.
+    /// Whether the record's long string was omitted.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut_bytes > 0
     }
 
-    /// How many sibling cells were seen. The record has fewer if some are void.
+    /// Number of sibling cells seen. The record has fewer if some are superseded.
     pub(crate) fn sibling_cells(&self) -> usize {
         self.sibling_cells
     }
 
-    /// How many elements were seen. The record has fewer if some are void.
+    /// Number of elements seen. The record has fewer if some are superseded.
     pub(crate) fn elements(&self) -> usize {
         self.elements
     }
 
-    /// To be called when the walk has passed the key.
+    /// Validates the result once the walk has passed the key.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if a part was missing.
@@ -200,7 +201,7 @@ impl Found {
 }
 
 impl Long {
-    /// `record` lacks its string, of `length` bytes, with which it ends.
+    /// Begins assembling `record`, whose encoding still lacks the final string of `length` bytes.
     fn begin(record: &Record, version: Version, length: usize) -> Result<Long, StorageError> {
         let head = record.head();
         if length > STRING_BYTES_MAX {
@@ -227,10 +228,10 @@ impl Long {
         }
     }
 
-    /// `false`: there is no room for it.
+    /// Returns `false` if `bytes` does not fit.
     fn append(&mut self, bytes: &[u8]) -> bool {
         let end = self.filled + bytes.len();
-        // Nobody else has it yet.
+        // The buffer is not shared yet.
         let room = Arc::get_mut(&mut self.record).and_then(|record| record.get_mut(self.filled..end));
         self.filled = end;
         room.map(|room| room.copy_from_slice(bytes)).is_some()

@@ -1,7 +1,7 @@
 //! Records: the newest row of every cell of one key, in one allocation.
 //!
-//! A record is what the row cache holds, what a read returns, what replicas send each other and merge. It is kept
-//! encoded, so that all of these are one reference count or one copy:
+//! The row cache holds records, reads return them, and replicas exchange and merge them. A record stays
+//! encoded, so each of these uses costs one reference count update or one copy:
 //!
 //! ```text
 //! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 form) | counters: u16
@@ -10,10 +10,11 @@
 //! [sibling cells, see record/siblings.rs]
 //! value bytes to the end
 //! ```
-//! Elements of a collection stand beside that ([`Elements`]): they are many, and change one by one.
+//! A collection's elements are held separately ([`Elements`]), because they are numerous and change
+//! individually.
 //!
-//! All integers are little-endian. A tombstone with an expiry is a *swept* row: its value expired and was freed. It has
-//! the version and the expiry of the row that it was.
+//! All integers are little-endian. A tombstone with an expiry is a *swept* row: its value expired and was
+//! freed. It keeps the version and the expiry of the original row.
 
 use std::sync::{Arc, OnceLock};
 
@@ -42,7 +43,7 @@ const REGISTER: u8 = 1;
 const TOMBSTONE: u8 = 2;
 const EXPIRY: u8 = 4;
 const SIBLINGS: u8 = 8;
-/// Stands alone: elements follow.
+/// Never combined with other flags: marks the encoding of a record with elements.
 const ELEMENTS: u8 = 64;
 const FORM_SHIFT: u32 = 4;
 const HEAD_BYTES: usize = 3;
@@ -52,7 +53,7 @@ const COUNTER_BYTES: usize = 48;
 #[derive(Clone, Default)]
 pub struct Record {
     head: Option<Shared>,
-    /// What the key has as a collection.
+    /// The key's collection elements.
     elements: Option<Arc<Collection>>,
 }
 
@@ -60,13 +61,13 @@ pub struct Record {
 #[derive(Default)]
 pub(crate) struct Collection {
     elements: Elements,
-    /// The encoded form of the record, once somebody has wanted it.
+    /// The encoded record, computed on first use.
     encoded: OnceLock<Vec<u8>>,
-    /// The string that is put together from them and the register, once somebody has wanted all of it.
+    /// The string assembled from the elements and the register, computed when first needed in full.
     string: OnceLock<Option<Vec<u8>>>,
 }
 
-/// For whoever is going to change it.
+/// Clones in order to modify, so the cached encodings are not copied.
 impl Clone for Collection {
     fn clone(&self) -> Collection {
         Collection::from(self.elements.clone())
@@ -80,7 +81,7 @@ impl From<Elements> for Collection {
 }
 
 impl Collection {
-    /// The elements, to be changed.
+    /// Mutable access to the elements. Invalidates the cached encodings.
     pub(crate) fn change(&mut self) -> &mut Elements {
         (self.encoded, self.string) = (OnceLock::new(), OnceLock::new());
         &mut self.elements
@@ -91,8 +92,8 @@ impl Collection {
     }
 }
 
-/// The allocation a record stands in, from `start` on. The row cache keeps the key before it, in the same
-/// allocation, so that a cached row costs one.
+/// An allocation that contains a record from `start` on. The row cache stores the key before the record, so
+/// that an entry needs only one allocation.
 #[derive(Clone)]
 struct Shared {
     bytes: Arc<[u8]>,
@@ -118,21 +119,21 @@ impl AsRef<[u8]> for Record {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Register<'a> {
     pub version: Version,
-    /// From when on it counts as deleted.
+    /// The time from which the value counts as deleted.
     pub expiry: Option<UnixMillis>,
-    /// Its value, or `None` for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The form of its value, where the bytes do not tell.
+    /// The value's form, if it cannot be inferred from the bytes.
     pub form: Option<Form>,
 }
 
 impl<'a> Register<'a> {
-    /// What `row` says, if it is a register row.
+    /// The register of `row`, if it is a register row.
     pub(crate) fn of(row: &Row<'a>) -> Option<Register<'a>> {
         if row.cell == Cell::Register { Register::new(row.version, row.expiry, row.body) } else { None }
     }
 
-    /// The register that says `body`, if a register can.
+    /// A register with `body`; `None` if `body` is not valid for a register.
     pub(crate) fn new(version: Version, expiry: Option<UnixMillis>, body: Body<'a>) -> Option<Register<'a>> {
         let (value, form) = match body {
             Body::Value(bytes) => (Some(bytes), None),
@@ -143,7 +144,8 @@ impl<'a> Register<'a> {
         Some(Register { version, expiry, value, form })
     }
 
-    /// Whether the row's expiry has passed at `now`, or at the clock of the node that swept it.
+    /// Whether the row has expired at `now`, or was swept because it had expired by the sweeping node's
+    /// clock.
     pub fn is_expired(&self, now: UnixMillis) -> bool {
         self.is_swept() || self.expiry.is_some_and(|at| at <= now)
     }
@@ -153,10 +155,11 @@ impl<'a> Register<'a> {
         self.expiry.is_some() && self.value.is_none()
     }
 
-    /// Whether `other` is to be taken instead: it is newer, or it is this row from before it was swept.
+    /// Whether `other` wins the merge: it is newer, or it is the unswept form of this row.
     ///
-    /// That a value wins over the tombstone that was made of it is a choice. Readers see no difference, as it has
-    /// expired; but where a clock was wrong and a row was swept too early, the value comes back by any repair.
+    /// Preferring the value to its swept tombstone is deliberate. Readers see no difference, because the
+    /// value has expired. But if a wrong clock caused the row to be swept too early, any repair restores the
+    /// value.
     pub(crate) fn yields_to(&self, other: &Register<'_>) -> bool {
         self.version < other.version
             || self.version == other.version && self.is_swept() && other.value.is_some()
@@ -169,13 +172,13 @@ pub struct CounterCell {
     /// The node incarnation that owns the cell.
     pub actor: u64,
     pub version: Version,
-    /// The register version that the sum counts from.
+    /// The register version that the sum is relative to.
     pub base: Version,
-    /// What the actor has added on that base.
+    /// The sum of the actor's increments on that base.
     pub sum: i64,
 }
 
-/// The bytes are not a record: how a decoder refuses damaged or hostile input.
+/// The decoder's error for corrupt or hostile input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed record")]
 pub struct MalformedRecord;
@@ -190,14 +193,14 @@ impl Record {
         RecordBuilder { register, ..RecordBuilder::default() }.build()
     }
 
-    /// A record of just `row`.
+    /// A record that consists of `row` alone.
     pub fn of_row(row: &Row<'_>) -> Record {
         let mut builder = RecordBuilder::default();
         builder.add(row);
         builder.build()
     }
 
-    /// Whether no row is known of the key (a tombstone is a row).
+    /// Whether the key has no rows (a tombstone is a row).
     pub fn is_absent(&self) -> bool {
         self.head.is_none() && self.elements.is_none()
     }
@@ -212,22 +215,22 @@ impl Record {
         }
     }
 
-    /// How many bytes the encoded form takes, about.
+    /// Approximate size of the encoded form.
     pub fn bytes(&self) -> usize {
         self.head().len() + self.elements().map_or(0, Elements::bytes)
     }
 
-    /// The encoded form of all but the elements.
+    /// The encoded form without the elements.
     pub(crate) fn head(&self) -> &[u8] {
         self.head.as_ref().and_then(|shared| shared.bytes.get(shared.start..)).unwrap_or_default()
     }
 
-    /// The elements of the key, if it ever had any since it was last written as a whole. While there is a string they do not show.
+    /// The key's elements, if any were written since the key was last replaced. A live string hides them.
     pub fn elements(&self) -> Option<&Elements> {
         self.elements.as_ref().map(|collection| &collection.elements)
     }
 
-    /// The same without elements that are older than `since`.
+    /// The record without the elements that are older than `since`.
     #[must_use]
     pub fn elements_since(self, since: Hlc) -> Record {
         let Some(elements) = self.elements() else { return self };
@@ -238,7 +241,7 @@ impl Record {
         self.with_elements(wanted)
     }
 
-    /// As much of the record as is wanted.
+    /// Applies the projection `extent`.
     #[must_use]
     pub(crate) fn excerpt(self, extent: Extent<'_>) -> Record {
         match (extent, self.elements()) {
@@ -250,7 +253,7 @@ impl Record {
         }
     }
 
-    /// The same record with these elements. Those that are not newer than its register must not be among them.
+    /// Replaces the record's elements. All of `elements` must be newer than the register.
     #[must_use]
     pub(crate) fn with_elements(self, elements: Elements) -> Record {
         let collection = |elements| Arc::new(Collection::from(elements));
@@ -265,12 +268,12 @@ impl Record {
         self.elements.as_ref()
     }
 
-    /// The same record with the elements of another one, which must have the same register.
+    /// Replaces the record's elements with those of another record, which must have the same register.
     pub(crate) fn with_collection(self, elements: Option<Arc<Collection>>) -> Record {
         Record { head: self.head, elements }
     }
 
-    /// The record that this crate encoded into `bytes` from `start` on; absent if nothing stands there.
+    /// Wraps a record that this crate encoded into `bytes` from `start` on; absent if that range is empty.
     pub(crate) fn shared(bytes: &Arc<[u8]>, start: usize) -> Record {
         if start >= bytes.len() {
             return Record::ABSENT;
@@ -282,7 +285,7 @@ impl Record {
         Record { head: Some(Shared { bytes, start: 0 }), elements: None }
     }
 
-    /// Reads an encoded record. Checks everything the accessors rely on.
+    /// Decodes a record, validating everything that the accessors rely on.
     pub fn decode(bytes: &[u8]) -> Result<Record, MalformedRecord> {
         if bytes.is_empty() {
             return Ok(Record::ABSENT);
@@ -322,12 +325,13 @@ impl Record {
         Some(Register { version, expiry, value, form })
     }
 
-    /// The version of the newest register row, [`Version::ZERO`] if there is none: the base new counts start on.
+    /// The version of the newest register row, or [`Version::ZERO`] if there is none. New counter rows use it
+    /// as their base.
     pub fn base(&self) -> Version {
         self.register().map_or(Version::ZERO, |register| register.version)
     }
 
-    /// All counter cells, by ascending actor, those on a void base included.
+    /// All counter cells, by ascending actor, including those whose base is superseded.
     pub fn counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         let bytes = self.head();
         let start = HEAD_BYTES + self.register_bytes();
@@ -347,7 +351,7 @@ impl Record {
         self.counter_count() > 0
     }
 
-    /// Whether the record has neither cells of actors nor elements: the common record.
+    /// Whether the record has neither per-actor cells nor elements, which is the common case.
     pub fn is_plain(&self) -> bool {
         !self.has_counters() && !self.has_sibling_cells() && self.elements.is_none()
     }
@@ -359,9 +363,10 @@ impl Record {
         counters.chain(self.all_sibling_cells().map(|cell| cell.version)).fold(base, Version::max)
     }
 
-    /// A 64-bit digest of which row of which cell is newest. Replicas whose digests agree show the same record;
-    /// values are not read (a version names its row). Counter cells that the register has voided for ever do not
-    /// count: a replica whose cache took the register in without reading need not know them.
+    /// A 64-bit digest of the newest version of each cell. Replicas with equal digests return the same
+    /// record. Values are not hashed, because a version identifies its row. Counter cells that the register
+    /// has permanently superseded are excluded, because a replica that cached the register without a read may
+    /// not know them.
     pub fn digest(&self) -> u64 {
         let base = self.base();
         let digest = self
@@ -370,7 +375,7 @@ impl Record {
             .fold(mix(mix(0, base.hlc.0), base.node), |digest, cell| {
                 mix(mix(mix(digest, cell.actor), cell.version.hlc.0), cell.version.node)
             });
-        // An actor's sibling cell is another one than its counter.
+        // Complement the actor to distinguish its sibling cell from its counter cell.
         let digest = self.sibling_cells().fold(digest, |digest, cell| {
             mix(mix(mix(digest, !cell.actor), cell.version.hlc.0), cell.version.node)
         });
@@ -381,11 +386,13 @@ impl Record {
         }
     }
 
-    /// A 64-bit digest of what replicas must agree on of a key when rows up to `horizon` are gone: as
-    /// [`Record::digest`], and the expiry. `None` if nothing of the record counts, so that the key is like an absent one.
+    /// A 64-bit digest of the state that replicas must agree on under the flush version `horizon`:
+    /// [`Record::digest`] plus the expiry. `None` if no row remains, so that the key is equivalent to an
+    /// absent one.
     ///
-    /// An expired value and the tombstone that is made of it, of the same version and with the same expiry, have the
-    /// same digest. Counter cells that the register has voided do not count, nor do they keep a key.
+    /// An expired value and its swept tombstone, which has the same version and expiry, have the same digest.
+    /// Counter cells that the register has superseded do not affect the digest, and do not make the key
+    /// present.
     pub fn state_digest(&self, horizon: Version) -> Option<u64> {
         let record = self.under_horizon(horizon);
         let base = record.base();
@@ -398,8 +405,8 @@ impl Record {
         Some(mix(record.digest(), expiry.map_or(0, |at| at.0)))
     }
 
-    /// The union of two records of one key: the newest row of each cell. Commutes, associates, is idempotent. Of a row
-    /// and the same row swept it keeps the former.
+    /// The union of two records of one key: the newest row of each cell. Commutative, associative and
+    /// idempotent. A row wins over its swept form.
     pub fn merge(&self, other: &Record) -> Record {
         if other.is_absent() || self == other {
             return self.clone();
@@ -418,7 +425,7 @@ impl Record {
         builder.build()
     }
 
-    /// Takes `row` in. Elements that nobody shares are changed where they are.
+    /// Merges `row` into the record. Elements are updated in place unless they are shared.
     pub fn add(&mut self, row: &Row<'_>) {
         let base = self.base();
         if let (Cell::Patch | Cell::Element { .. }, Some(collection)) = (row.cell, &mut self.elements) {
@@ -442,13 +449,13 @@ impl Record {
         }
     }
 
-    /// Where the value begins; `None` if the header claims more than there is.
+    /// The offset of the value; `None` if the record is shorter than its header claims.
     fn value_at(&self) -> Option<usize> {
         let at = self.siblings_at() + self.sibling_bytes()?;
         (at <= self.head().len()).then_some(at)
     }
 
-    /// Where the sibling cells begin, if there are any.
+    /// The offset of the sibling cells, if there are any.
     fn siblings_at(&self) -> usize {
         HEAD_BYTES + self.register_bytes() + usize::from(self.counter_count()) * COUNTER_BYTES
     }
@@ -482,7 +489,7 @@ fn version_at(bytes: &[u8], at: usize) -> Option<Version> {
     Some(Version { hlc: Hlc(u64_at(bytes, at)?), node: u64_at(bytes, at + 8)? })
 }
 
-/// One round of multiply-rotate mixing (the finaliser of murmur3, applied per word).
+/// One round of multiply-rotate mixing (the finalizer of murmur3, applied per word).
 pub(crate) fn mix(state: u64, word: u64) -> u64 {
     let mut x = (state.rotate_left(23) ^ word).wrapping_mul(0xff51_afd7_ed55_8ccd);
     x ^= x >> 33;

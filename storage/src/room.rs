@@ -1,68 +1,71 @@
-//! Room on the disk: whether rows are still taken.
+//! Free space monitoring: decides whether the store still accepts rows.
 //!
-//! A disk that is full to the last byte stops more than writes: RocksDB can neither flush, nor compact, nor be opened. So rows
-//! are refused before, while less than a *reserve* is free. What takes next to no room, deletions and the store's own
-//! documents, goes on into it. What is in memtables counts as taken: they are yet to be flushed.
+//! A completely full disk stops more than writes: RocksDB cannot flush, compact or even open. So rows are
+//! rejected earlier, while the free space is below a *reserve*. Deletions and metadata records need almost no
+//! space, and may use the reserve. Memtable contents count as used space, because they have yet to be
+//! flushed.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The reserve, unless one is set, is this part of the disk, and no more than so many bytes: a flush and a compaction.
+/// The default reserve is 1/N of the disk, capped at `RESERVE_BYTES_MAX`: enough for a flush and a
+/// compaction.
 const RESERVE_SHARE: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
-/// A full disk takes rows again when this part of the reserve is free beside it, so that it does not change its mind with each
-/// flush.
+/// Hysteresis: a full disk accepts rows again once the free space exceeds the reserve by 1/N, so that the
+/// state does not flip with each flush.
 const RETURN_SHARE: u64 = 4;
-/// An engine that has found no room is opened anew once this part of the reserve is free: it writes its log to tables then.
+/// An engine that ran out of space is reopened once 1/N of the reserve is free. Reopening flushes its log to
+/// SST files.
 const OPEN_SHARE: u64 = 8;
-/// An operator is warned while less than so many times the reserve is free.
+/// The operator is warned while the free space is below this multiple of the reserve.
 const LOW_RESERVES: u64 = 2;
-/// The disk is looked at again when a part of what is left above the reserve is written: a row is written to the log and to a
-/// table, and a compaction may be under way.
+/// Free space is checked again after writing 1/N of the space above the reserve. The margin is needed because
+/// a row is written to both the log and an SST file, and a compaction may be running.
 const LOOK_SHARE: u64 = 4;
-/// But not more often than after so many bytes.
+/// Minimum number of bytes written between two checks.
 const LOOK_BYTES_MIN: u64 = 64 << 10;
 
-/// The disk under an engine.
+/// The size and free space of an engine's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Space {
-    /// Its size in bytes.
+    /// Size in bytes.
     pub(crate) size: u64,
-    /// Bytes that are free, and are not promised to memtables.
+    /// Free bytes, minus those that the memtables will need.
     pub(crate) free: u64,
 }
 
 impl Space {
-    /// Nobody knows of an end.
+    /// No known limit.
     pub(crate) const ENDLESS: Space = Space { size: 0, free: u64::MAX };
 }
 
-/// How the disk was found when it was last looked at.
+/// The state of the disk at the last check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
-    /// The size of its file system in bytes; 0 if that is not known, and then it is never full.
+    /// Size of the file system in bytes; 0 if unknown, in which case the disk never counts as full.
     pub size: u64,
-    /// Bytes that are free, less what the memtables will take.
+    /// Free bytes, minus those that the memtables will need.
     pub free: u64,
-    /// While less is free no rows are taken.
+    /// Rows are rejected while fewer bytes than this are free.
     pub reserve: u64,
-    /// No rows are taken.
+    /// Whether rows are being rejected.
     pub is_full: bool,
 }
 
 impl DiskStats {
-    /// Whether it is full or will soon be: less than twice the reserve is free.
+    /// Whether the disk is full or nearly so: less than twice the reserve is free.
     pub fn is_low(&self) -> bool {
         self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_RESERVES))
     }
 
-    /// Whether there is enough room to open an engine that has found none.
+    /// Whether there is enough free space to reopen an engine that ran out of it.
     pub(crate) fn has_room_to_open(&self) -> bool {
         self.free > self.reserve / OPEN_SHARE
     }
 
-    /// As it is found now, after it was found like this.
+    /// The state that follows `self` after measuring `space`.
     fn next(&self, space: Space, reserve: u64) -> DiskStats {
         let Space { size, free } = space;
         let reserve = if reserve == 0 { (size / RESERVE_SHARE).min(RESERVE_BYTES_MAX) } else { reserve };
@@ -71,20 +74,20 @@ impl DiskStats {
     }
 }
 
-/// What a store knows of the room on its disk.
+/// Tracks the free space on a store's disk.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     seen: Mutex<DiskStats>,
     is_full: AtomicBool,
-    /// The engine has found no room, and has not written since.
+    /// Whether the engine ran out of space and has not written successfully since.
     is_refused: AtomicBool,
-    /// Bytes written since the store was opened, and at how many it is time to look again.
+    /// Bytes written since the store was opened, and the count at which the next check is due.
     written: AtomicU64,
     look_at: AtomicU64,
 }
 
 impl Room {
-    /// Bytes are about to be written. Answers whether it is time to look at the disk.
+    /// Accounts for `bytes` that are about to be written. Returns whether a free space check is due.
     pub(crate) fn spend(&self, bytes: usize) -> bool {
         let written = self.written.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
         written >= self.look_at.load(Ordering::Relaxed)
@@ -94,7 +97,7 @@ impl Room {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// The disk was looked at. 0 is the usual reserve; `None` leaves it as it was.
+    /// Records a measurement. A `reserve` of 0 selects the default, and `None` keeps the current one.
     pub(crate) fn look(&self, space: Space, reserve: Option<u64>) -> DiskStats {
         let mut seen = self.seen.lock();
         *seen = seen.next(space, reserve.unwrap_or(seen.reserve));
@@ -105,7 +108,7 @@ impl Room {
         *seen
     }
 
-    /// The engine has found no room, or has written again.
+    /// Records that the engine ran out of space, or has written successfully again.
     pub(crate) fn set_refused(&self, is_refused: bool) {
         let seen = self.seen.lock();
         self.is_refused.store(is_refused, Ordering::Release);
@@ -168,7 +171,7 @@ mod tests {
         let mut free = 500 * MIB;
         let mut looks = 0;
         while !room.is_full() {
-            // To the log and to a table.
+            // Each row is written to the log and to an SST file.
             free -= 2 * 10_000;
             if room.spend(10_000) {
                 room.look(Space { size: 1_000 * MIB, free }, Some(10 * MIB));

@@ -10,60 +10,64 @@ use crate::version::{UnixMillis, Version};
 pub enum Cell {
     /// The key's string value (later: a collection's head).
     Register,
-    /// One actor's share of a counter. Only that actor writes it.
+    /// One actor's share of a PN-counter. Only that actor writes it.
     Counter {
         /// The node incarnation that owns the cell.
         actor: u64,
     },
-    /// The values of the key as one actor knows them ([`crate::siblings`]). Only that actor writes it.
+    /// The key's siblings as one actor knows them ([`crate::siblings`]). Only that actor writes it.
     Siblings {
         /// The node incarnation that owns the cell.
         actor: u64,
     },
     /// An element of a collection.
     Element { place: Place },
-    /// Several of them, changed at once: how they travel. A store keeps each in a cell of its own.
+    /// An element patch: several elements updated atomically, as they are sent between nodes. A store keeps
+    /// each element in its own cell.
     Patch,
 }
 
-/// Redis holds longer strings in a buffer of their own, whatever was done to them: they have no [`Form`].
+/// Redis always uses the `raw` encoding for longer strings, so they have no [`Form`].
 pub const FORMED_BYTES_MAX: usize = 44;
 
-/// How Redis would hold a string, where its bytes alone do not tell. Only `OBJECT ENCODING` asks for it.
+/// The encoding that Redis would use for a string, where it cannot be inferred from the bytes. Only
+/// `OBJECT ENCODING` uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Form {
-    /// As text although it may be a whole number: a sum of floats.
+    /// Text, even if it is an integer: the result of a floating-point increment.
     Text = 1,
-    /// In a buffer of its own although it is short: it was changed in place.
+    /// `raw` even though it is short, because it was modified in place.
     Raw = 2,
 }
 
 impl Form {
-    /// Two bits that say the form in rows, records and messages; 0 for none.
+    /// The two-bit code of `form` in rows, records and messages; 0 for none.
     pub fn code(form: Option<Form>) -> u8 {
         form.map_or(0, |form| form as u8)
     }
 
-    /// The form of a code, `None` within if it is 0; `None` if the code is none.
+    /// Decodes a form: `Some(None)` for code 0, and `None` for an invalid code.
     pub fn of_code(code: u8) -> Option<Option<Form>> {
         [None, Some(Form::Text), Some(Form::Raw)].get(usize::from(code)).copied()
     }
 }
 
-/// What a row says about its cell.
+/// A row's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body<'a> {
     /// The cell was deleted.
     Tombstone,
-    /// A string value in a [`Cell::Register`]; the content of a [`Cell::Element`]; a [`Cell::Patch`].
+    /// A string value in a [`Cell::Register`], the content of a [`Cell::Element`], or an encoded
+    /// [`Cell::Patch`].
     Value(&'a [u8]),
-    /// A string value whose form its bytes do not tell, which is short. Only in a [`Cell::Register`].
+    /// A short string value with an explicit [`Form`]. Only in a [`Cell::Register`].
     Formed(Form, &'a [u8]),
-    /// What the actor has added, in sum, to the register row of version `base`
-    /// ([`Version::ZERO`] when there was none). Only in a [`Cell::Counter`].
+    /// The sum of the actor's increments to the register row of version `base` ([`Version::ZERO`] if there
+    /// was none). Only in a [`Cell::Counter`].
     Counter {
-        /// The register version the sum counts from; sums on any other base are void.
+        /// The register version that the sum is relative to. The sum is ignored if the register has any other
+        /// version.
         base: Version,
         /// Sum of the actor's increments on that base, modulo 2^64.
         sum: i64,
@@ -71,8 +75,8 @@ pub enum Body<'a> {
     /// A sibling set on top of the register row of version `base` ([`Version::ZERO`] when there was none). Only in a
     /// [`Cell::Siblings`].
     Siblings {
-        /// The register version that the set stands on; sets on an older base than another's are void. No greater than
-        /// the row's own version.
+        /// The register version that the set is based on; at most the row's own version. A set on a newer
+        /// base supersedes it.
         base: Version,
         /// The encoded [`crate::siblings::SiblingSet`]. Each row of the cell descends from those before it.
         set: &'a [u8],
@@ -85,7 +89,7 @@ impl<'a> Body<'a> {
         if let Body::Value(bytes) | Body::Formed(_, bytes) = self { Some(bytes) } else { None }
     }
 
-    /// The string `bytes`, which has `form` if it is short.
+    /// A string body. `form` is kept only if the string is short.
     pub fn string(bytes: &'a [u8], form: Option<Form>) -> Body<'a> {
         match form {
             Some(form) if bytes.len() <= FORMED_BYTES_MAX => Body::Formed(form, bytes),
@@ -100,15 +104,15 @@ pub struct Row<'a> {
     /// The key the cell belongs to.
     pub key: KeyRef<'a>,
     pub cell: Cell,
-    /// Its place in the total order.
+    /// The row's position in the total order of writes.
     pub version: Version,
-    /// From when on the row counts as deleted; `None` never.
+    /// The time from which the row counts as deleted; `None` if it never expires.
     pub expiry: Option<UnixMillis>,
     pub body: Body<'a>,
 }
 
 impl<'a> Row<'a> {
-    /// The element rows that a [`Cell::Patch`] stands for. Other rows have none.
+    /// Expands a [`Cell::Patch`] into its element rows. Empty for other rows.
     pub fn patched_rows(self) -> impl ExactSizeIterator<Item = Row<'a>> {
         let patch = self.body.bytes().filter(|_| self.cell == Cell::Patch);
         let elements = patch.and_then(|patch| Patch::read(patch, self.version)).unwrap_or_default();
@@ -118,7 +122,7 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// The [`repeated_name_bytes`] of the element rows that a patch stands for; 0 for other rows.
+    /// The [`repeated_name_bytes`] of a patch's element rows; 0 for other rows.
     pub fn repeated_name_bytes(&self) -> usize {
         // Most names are short, and their patches need not be parsed.
         match repeated_name_bytes(self.key.key, 1) {
@@ -127,11 +131,11 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// When the row is to be swept: when its value expires, or the first of its siblings that was not swept. `None` if
-    /// there is nothing to sweep.
+    /// The time at which the row is due for the expiry sweeper: the expiry of its value, or of its earliest
+    /// unswept sibling. `None` if there is nothing to sweep.
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
         match self.body {
-            // When the collection expires.
+            // This row holds a collection's expiry.
             Body::Value(at) if self.cell == Cell::Element { place: Place::DEADLINE } => {
                 at.try_into().ok().map(|at| UnixMillis(u64::from_be_bytes(at)))
             }
@@ -141,7 +145,7 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// Bytes of the row's value, and no fewer than its record takes beside them.
+    /// Size of the row's value, plus an allowance for the header of its record.
     pub(crate) fn bytes(&self) -> usize {
         const RECORD_HEAD_BYTES: usize = 27;
         RECORD_HEAD_BYTES

@@ -1,4 +1,4 @@
-//! Walking the keys of a range of the ring.
+//! Range scans over the keys of the ring.
 
 use crate::counted::Counted;
 use crate::elements::Kind;
@@ -19,43 +19,43 @@ pub const PREFIX_END: u64 = 1 << 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
-    /// Database, key and record of every key found, by row key. Tombstones and expired keys are among them.
+    /// Database, key and record of every key found, in row key order. Includes tombstones and expired keys.
     pub entries: Vec<(u8, Vec<u8>, Record)>,
-    /// The position prefix to go on from; `None` when the range is done.
+    /// The position prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
-/// A key that is there, without its value.
+/// A live key, without its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveKey {
     pub name: Vec<u8>,
     /// The [digest](Record::digest) of its record, [without elements](Extent::HEAD).
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
-    /// What collection it is; `None` for a string.
+    /// The collection type; `None` for a string.
     pub kind: Option<Kind>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
-    /// The keys, by position prefix, length and name.
+    /// The keys, ordered by position prefix, length and name.
     pub keys: Vec<LiveKey>,
-    /// The position prefix to go on from; `None` when the range is done.
+    /// The position prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
-/// Where a page ends, on the next border of a prefix.
+/// Page limits. Once one is reached, the page ends at the next prefix boundary.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// After so many keys that are there.
+    /// Maximum number of live keys.
     pub(crate) keys: usize,
-    /// After so many bytes of them.
+    /// Maximum total size of the live keys.
     pub(crate) bytes: usize,
-    /// After so many keys of any kind.
+    /// Maximum number of keys scanned, live or not.
     pub(crate) passed: usize,
 }
 
-/// What to walk over.
+/// The range to scan.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Range<'a> {
     /// Only this database; all if `None`.
@@ -67,23 +67,25 @@ pub(crate) struct Range<'a> {
     pub(crate) detail: Detail<'a>,
 }
 
-/// What is wanted of each key. All but the first two take bounded memory, however many elements it has.
+/// The data to read for each key. All variants but the first two use bounded memory, regardless of the number
+/// of elements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Detail<'a> {
-    /// All of it.
+    /// The whole record.
     Values,
-    /// All but its string.
+    /// The record without its string.
     Versions,
-    /// Its digest, and its life.
+    /// The digest and the effective expiry.
     Digest(&'a Counted),
-    /// Its life, and one tombstone of an element up to this clock if it has any. Flushes do not count.
+    /// The effective expiry, and one element tombstone at or below this timestamp, if there is any. Ignores
+    /// flush versions.
     Tombstone(&'a Counted, Hlc),
-    /// Its life. That takes no time for elements either.
+    /// The effective expiry. Its time is also independent of the number of elements.
     Life(&'a Counted),
 }
 
 impl Detail<'_> {
-    /// A key with more elements is read [by itself](Detail::read_large).
+    /// A key with more elements than this is [read separately](Detail::read_large).
     fn elements_max(self) -> usize {
         match self {
             Detail::Values | Detail::Versions => usize::MAX,
@@ -106,8 +108,8 @@ impl Detail<'_> {
     }
 }
 
-/// One page of `range`: ends, on the border of a prefix, once `keys_max` keys (of any database, dead ones included)
-/// or `bytes_max` bytes were seen. There is always progress.
+/// One page of `range`. It ends at a prefix boundary once `keys_max` keys (of any database, including dead
+/// ones) or `bytes_max` bytes were scanned. Always makes progress.
 pub(crate) fn page(
     engine: &dyn Engine,
     horizons: &Horizons,
@@ -121,7 +123,7 @@ pub(crate) fn page(
         if let Some((db, key, record)) = seen.found {
             let record = record.under_horizon(horizons.of(db));
             bytes += key.len() + record.bytes();
-            // A key that the horizon leaves nothing of is what an absent key looks like.
+            // Skip a key that the flush version removes entirely: it equals an absent key.
             if record != Record::ABSENT.under_horizon(horizons.of(db)) {
                 page.entries.push((db, key.to_vec(), record));
             }
@@ -131,8 +133,8 @@ pub(crate) fn page(
     Ok(page)
 }
 
-/// Adds the keys of `range` that live at `now`, as `counted`, to `page`, until a limit is reached. Answers what is left of the
-/// limits.
+/// Appends the keys of `range` that are live at `now` under `counted` to `page`, until a limit is reached.
+/// Returns the remaining limits.
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     counted: &Counted,
@@ -161,25 +163,26 @@ pub(crate) fn live_keys(
     Ok(Limits { bytes, passed, ..limits })
 }
 
-/// What [`each_key`] shows: a key that is looked for, or only that another one was passed.
+/// A key visited by [`each_key`]. Carries a record only if the key was wanted.
 pub(crate) struct Seen<'a> {
     pub(crate) slot: Slot,
-    /// Database and key, not hashed: scans and counts pass many and need no hash.
+    /// Database, key and record. The key is not hashed, because scans and counts visit many keys and need no
+    /// hash.
     pub(crate) found: Option<(u8, &'a [u8], Record)>,
-    /// How many sibling cells the key has, those that its record leaves out included.
+    /// Number of the key's sibling cells, including those that its record drops.
     pub(crate) sibling_cells: usize,
-    /// How many elements, likewise.
+    /// Number of the key's elements, including those that its record drops.
     pub(crate) elements: usize,
-    /// How long the string is that its record lacks.
+    /// Length of the string that was omitted from the record.
     pub(crate) bytes_left_out: usize,
-    /// Whether it has so many elements that its record has only the [`Detail`] that was wanted.
+    /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
-    /// How many keys were passed, wanted or not.
+    /// Number of keys scanned so far, wanted or not.
     pub(crate) keys: usize,
 }
 
-/// Shows every key of `range` that is `wanted` with its record. When `visit` answers false, stops at the end of the
-/// prefix and gives the next one.
+/// Visits every key of `range`, with its record if it is `wanted`. Once `visit` returns `false`, stops at the
+/// end of the current prefix and returns the next prefix.
 pub(crate) fn each_key(
     engine: &dyn Engine,
     range: Range<'_>,
@@ -213,9 +216,9 @@ struct Walker<'a> {
     next: Option<u64>,
 }
 
-/// The key whose rows are being passed.
+/// The key whose rows are being scanned.
 struct Current {
-    /// What its rows share.
+    /// The common prefix of its row keys.
     shared: Vec<u8>,
     prefix: u32,
     db: u8,
@@ -249,7 +252,8 @@ impl Walker<'_> {
         }
     }
 
-    /// If the walk has stopped at a key with many elements, reads that. Answers where the walk goes on then.
+    /// If the walk stopped at a large collection, reads it separately, and returns the row key at which to
+    /// resume.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.range.detail;
         let has_many = |found: &Found| found.elements() > detail.elements_max();
@@ -258,7 +262,7 @@ impl Walker<'_> {
         let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
         let key = KeyRef::new(current.db, current.shared.get(current.key_at..).unwrap_or_default());
         (current.found, current.is_large) = (Some(detail.read_large(engine, key)?), true);
-        // No kind of cell is as great.
+        // Greater than every cell kind.
         Ok(Some([&current.shared[..], &[0xff]].concat()))
     }
 
@@ -277,7 +281,7 @@ impl Walker<'_> {
         });
     }
 
-    /// Shows the key that ended, if there was one.
+    /// Visits the key whose rows just ended, if any.
     fn leave_key(&mut self) -> Result<(), StorageError> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
         current.found.as_ref().map_or(Ok(()), Found::check)?;

@@ -1,22 +1,25 @@
-//! Dotted version vector sets: the values of a key that nobody has yet replaced, and what was seen of it in all.
+//! Dotted version vector sets: a key's concurrent values, together with its causal history.
 //!
-//! After Preguiça, Baquero, Almeida, Fonte and Gonçalves, *Dotted Version Vectors: Logical Clocks for Optimistic
-//! Replication* (2010) and *Brief Announcement: Efficient Causality Tracking …* (2012), in the compact form of Almeida
-//! et al., *Scalable and Accurate Causality Tracking for Eventually Consistent Stores* (2014), section 5. Every write is
-//! an event of one *actor*; a *dot* names it. A *version vector* says of each actor up to which event all were seen. A
-//! set is a version vector and the *siblings*: those values whose dots it has seen and not seen replaced. So a client
-//! that writes with the context of what it read (a version vector, too) replaces exactly that, and two clients that
-//! write through one actor do not see each other's values replaced.
+//! After Preguiça, Baquero, Almeida, Fonte and Gonçalves, *Dotted Version Vectors: Logical Clocks for
+//! Optimistic Replication* (2010) and *Brief Announcement: Efficient Causality Tracking …* (2012), in the
+//! compact form of Almeida et al., *Scalable and Accurate Causality Tracking for Eventually Consistent
+//! Stores* (2014), section 5.
+//!
+//! Every write is an event of one *actor*, and is identified by a *dot*. A *version vector* gives, for each
+//! actor, the event up to which all were seen. A set consists of a version vector and the *siblings*: the
+//! values whose dots it covers and that have not been replaced. A client that writes with the context of its
+//! read (also a version vector) replaces exactly the values that it read. Two clients that write concurrently
+//! through one actor do not replace each other's values.
 //!
 //! Deviations:
-//! - Events are clock values and rise in jumps, where the papers count 1, 2, 3. Nothing relies on a number's
-//!   predecessor: that a vector has seen event *n* of an actor means that it has seen all of that actor's events up to
-//!   *n*, since an actor always writes from all that it has written. So siblings carry their dots instead of standing in
-//!   the order of their numbers, which costs two bytes for the newest of an actor, and they have an order that all
-//!   replicas agree on: the newest is the one that commands without contexts see.
-//! - Siblings may expire. Those that were *swept* have left their values behind and nothing else.
-//! - The value that was written without a context (by SET) is not in the set. It is the event of an actor of its own,
-//!   [`PLAIN`], so that contexts can say whether they have seen it.
+//! - Events are timestamps with gaps, where the papers count 1, 2, 3. Nothing relies on consecutive numbers:
+//!   a vector that covers an actor's event *n* covers all its earlier events, because each write of an actor
+//!   descends from all its previous ones. So each sibling stores its dot instead of deriving it from its
+//!   position, which costs two bytes for an actor's newest sibling. Siblings also have an order that all
+//!   replicas agree on, and commands without a context see the newest.
+//! - Siblings may expire. A *swept* sibling loses its value and keeps everything else.
+//! - A value written without a context (by SET) is not in the set. It is an event of the reserved actor
+//!   [`PLAIN`], so that a context can cover it.
 
 use crate::version::UnixMillis;
 
@@ -24,47 +27,49 @@ use crate::version::UnixMillis;
 mod tests;
 mod wire;
 
-/// The actor of what was written without a context. No node's actor has this number.
+/// The actor of writes without a context. No node uses this actor ID.
 pub const PLAIN: u64 = 0;
 
-/// Up to how many actors an encoded vector may know.
+/// Maximum number of actors in an encoded vector.
 pub const ACTORS_MAX: usize = 1_024;
 
-/// How many siblings an encoded set may hold. Those who write keep far below.
+/// Maximum number of siblings in an encoded set. Writers stay far below it.
 pub const SIBLINGS_ENCODED_MAX: usize = 1_024;
 
-/// The bytes are not a version vector, or not a sibling set: how a decoder refuses damaged or hostile input.
+/// The decoder's error for a corrupt or hostile version vector or sibling set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed sibling set")]
 pub struct MalformedSiblings;
 
-/// Names one write. Ordered by event, so that of any two dots all replicas agree which is newer.
+/// Identifies one write. Dots are ordered by event, so all replicas agree on which of two is newer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// When: greater than every event that its actor had seen of the key. A hybrid clock value, as [`crate::Hlc`].
+    /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than every event of the key that the
+    /// actor had seen.
     pub event: u64,
-    /// The node incarnation that wrote.
+    /// The node incarnation that made the write.
     pub actor: u64,
 }
 
-/// Up to which event of each actor everything was seen.
+/// For each actor, the event up to which all its events were seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionVector(Vec<(u64, u64)>);
 
-/// A value that nobody is known to have replaced.
+/// A value that no known write has replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sibling<'a> {
-    /// The write that it came by.
+    /// The write that created the value.
     pub dot: Dot,
-    /// From when on it counts as deleted.
+    /// The time from which the value counts as deleted.
     pub expiry: Option<UnixMillis>,
     /// The value; empty if it was swept.
     pub value: &'a [u8],
-    /// Whether the value has expired and was freed ([`crate::Store::sweep`]). It is shown to nobody, by whatever clock.
+    /// Whether the value has expired and was freed ([`crate::Store::sweep`]). It is then invisible regardless
+    /// of the reader's clock.
     pub is_swept: bool,
 }
 
-/// What was seen of a key, and the values that remain of it.
+/// A key's version vector and its siblings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingSet<'a> {
     seen: VersionVector,
@@ -73,24 +78,24 @@ pub struct SiblingSet<'a> {
 }
 
 impl<'a> Sibling<'a> {
-    /// The value that the write `dot` has put.
+    /// The value created by the write `dot`.
     pub fn new(dot: Dot, expiry: Option<UnixMillis>, value: &'a [u8]) -> Sibling<'a> {
         Sibling { dot, expiry, value, is_swept: false }
     }
 
-    /// Whether readers are shown it at `now`.
+    /// Whether the value is visible at `now`.
     pub fn is_live(&self, now: UnixMillis) -> bool {
         !self.is_swept && self.expiry.is_none_or(|at| at > now)
     }
 }
 
 impl VersionVector {
-    /// Whether nothing was seen.
+    /// Whether the vector covers no event.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many actors it knows.
+    /// Number of actors.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -114,7 +119,7 @@ impl VersionVector {
         dot.event <= self.of(dot.actor)
     }
 
-    /// Whether everything that `other` has seen was seen.
+    /// Whether this vector covers every event that `other` covers.
     pub fn descends(&self, other: &VersionVector) -> bool {
         other.iter().all(|dot| self.covers(dot))
     }
@@ -124,7 +129,7 @@ impl VersionVector {
         self.0.iter().map(|entry| entry.1).max().unwrap_or(0)
     }
 
-    /// Sees `dot` and all before it of its actor.
+    /// Advances the vector to cover `dot`, and with it all earlier events of its actor.
     pub fn see(&mut self, dot: Dot) {
         if dot.event == 0 {
             return;
@@ -139,24 +144,25 @@ impl VersionVector {
         }
     }
 
-    /// Sees everything that `other` has seen.
+    /// Advances the vector to cover every event that `other` covers.
     pub fn join(&mut self, other: &VersionVector) {
         other.iter().for_each(|dot| self.see(dot));
     }
 
-    /// Keeps only the actors that satisfy `keep`. Forgetting makes no promise false: it claims to have seen less.
+    /// Keeps only the actors that satisfy `keep`. Pruning makes no false claim: the vector merely covers
+    /// fewer events.
     pub fn retain(&mut self, mut keep: impl FnMut(u64) -> bool) {
         self.0.retain(|entry| keep(entry.0));
     }
 }
 
 impl<'a> SiblingSet<'a> {
-    /// What was seen.
+    /// The set's version vector.
     pub fn seen(&self) -> &VersionVector {
         &self.seen
     }
 
-    /// The values that remain, by ascending actor and event.
+    /// The siblings, by ascending actor and event.
     pub fn siblings(&self) -> &[Sibling<'a>] {
         &self.siblings
     }
@@ -170,8 +176,8 @@ impl<'a> SiblingSet<'a> {
         self.find(dot).is_some()
     }
 
-    /// The union of two replicas' knowledge: a value stays if both hold it, or one holds it and the other has not seen
-    /// it. Commutes, associates, is idempotent. Of a value and the same swept it keeps the former.
+    /// Merges two replicas' sets: a value stays if both hold it, or if one holds it and the other has not
+    /// seen it. Commutative, associative and idempotent. A value wins over its swept form.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
         let staying = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
             Some(theirs) if sibling.is_swept => Some(*theirs),
@@ -194,7 +200,8 @@ impl<'a> SiblingSet<'a> {
         self.seen.descends(&other.seen) && !self.siblings.iter().any(has_replaced)
     }
 
-    /// Drops what `context` has seen, and has seen it from now on. How many values that were.
+    /// Drops the values that `context` covers, and joins `context` into the vector. Returns the number of
+    /// values dropped.
     pub fn discard(&mut self, context: &VersionVector) -> usize {
         let before = self.siblings.len();
         self.siblings.retain(|sibling| !context.covers(sibling.dot));
@@ -202,7 +209,7 @@ impl<'a> SiblingSet<'a> {
         before - self.siblings.len()
     }
 
-    /// Has seen `dot` from now on, which is not one of the values.
+    /// Advances the vector to cover `dot`, without adding a value.
     pub fn see(&mut self, dot: Dot) {
         self.seen.see(dot);
     }
@@ -212,9 +219,9 @@ impl<'a> SiblingSet<'a> {
         self.siblings.retain(|sibling| keep(sibling));
     }
 
-    /// Frees the values that have expired at `now`, and keeps that they were there: what was seen, which value replaces
-    /// which and when each expires stays the same, so digests do. How many bytes that frees; `None` if there is nothing to
-    /// free.
+    /// Frees the values that have expired at `now`. Their dots and expiries and the version vector are
+    /// unchanged, so causality and digests are too. Returns the number of bytes freed, or `None` if no value
+    /// was due.
     pub(crate) fn sweep(&mut self, now: UnixMillis) -> Option<usize> {
         let mut freed = None;
         let is_due = |sibling: &&mut Sibling<'a>| !sibling.is_swept && !sibling.is_live(now);
@@ -225,17 +232,17 @@ impl<'a> SiblingSet<'a> {
         freed
     }
 
-    /// When the first of the values that were not swept expires, if any ever does.
+    /// The earliest expiry among the unswept values, if any.
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
         self.siblings.iter().filter(|sibling| !sibling.is_swept).filter_map(|sibling| sibling.expiry).min()
     }
 
-    /// How many of the values were swept.
+    /// Number of swept values.
     pub(crate) fn swept(&self) -> usize {
         self.siblings.iter().filter(|sibling| sibling.is_swept).count()
     }
 
-    /// Adds a value. Its dot must be one that was not seen.
+    /// Adds a value. The vector must not already cover its dot.
     pub fn put(&mut self, sibling: Sibling<'a>) {
         debug_assert!(!self.seen.covers(sibling.dot), "a dot names one write");
         self.seen.see(sibling.dot);
@@ -243,15 +250,15 @@ impl<'a> SiblingSet<'a> {
         self.siblings.insert(at, sibling);
     }
 
-    /// Forgets what was seen of actors of which no value remains. Only on a new base, on which none of them can have
-    /// written: elsewhere a value that was replaced might come back.
+    /// Prunes the actors that have no sibling, except `actor`. Safe only on a new base, on which none of them
+    /// can have written; otherwise a replaced value could be resurrected.
     pub fn forget_others(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));
     }
 }
 
-/// Siblings stand by actor, then by event: those of one actor together.
+/// The sort key of a sibling: actor, then event.
 fn place(dot: Dot) -> (u64, u64) {
     (dot.actor, dot.event)
 }

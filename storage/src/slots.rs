@@ -1,15 +1,15 @@
-//! Sets of slots, and the ranges of ring positions they are.
+//! Sets of slots, and their ranges of ring positions.
 
 use crate::key::{SLOTS, Slot};
 use crate::tree::PrefixRange;
 
-/// Position prefixes of one slot: a prefix is 14 bits of slot and 18 of hash.
+/// Number of position prefixes per slot: a prefix is 14 bits of slot and 18 bits of hash.
 const SLOT_PREFIXES: u64 = 1 << 18;
 const WORDS: usize = SLOTS as usize / 64;
-/// Bytes of a set as it is stored and sent.
+/// Length of an encoded set.
 const BYTES: usize = WORDS * size_of::<u64>();
 
-/// Neighbouring slots, both ends included.
+/// A contiguous, inclusive range of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlotRun {
     pub first: Slot,
@@ -18,7 +18,7 @@ pub struct SlotRun {
 }
 
 impl SlotRun {
-    /// The slots that `range` touches; `None` if it is empty or leaves the ring.
+    /// The slots that `range` overlaps; `None` if it is empty or extends past the ring.
     pub fn touching(range: PrefixRange) -> Option<SlotRun> {
         if range.from >= range.end || range.end > u64::from(SLOTS) * SLOT_PREFIXES {
             return None;
@@ -37,7 +37,7 @@ impl SlotRun {
         self.first..=self.last
     }
 
-    /// How many slots these are.
+    /// Number of slots.
     pub fn count(self) -> usize {
         usize::from(self.last - self.first) + 1
     }
@@ -71,7 +71,7 @@ impl SlotSet {
         set
     }
 
-    /// The set that [`SlotSet::to_bytes`] gave; `None` if it was none.
+    /// Decodes the output of [`SlotSet::to_bytes`]; `None` if the length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Option<SlotSet> {
         let (words, []) = bytes.as_chunks::<{ size_of::<u64>() }>() else { return None };
         if words.len() != WORDS {
@@ -97,7 +97,7 @@ impl SlotSet {
         }
     }
 
-    /// Takes `slot` out. Answers whether it was in it.
+    /// Removes `slot`. Returns whether it was present.
     pub fn remove(&mut self, slot: Slot) -> bool {
         let was_in = self.contains(slot);
         if let Some(word) = self.0.get_mut(usize::from(slot) / 64) {
@@ -111,32 +111,32 @@ impl SlotSet {
         self.0.get(usize::from(slot) / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
     }
 
-    /// Whether all slots of `run` are in it.
+    /// Whether the set contains all slots of `run`.
     pub fn contains_run(&self, run: SlotRun) -> bool {
         run.iter().all(|slot| self.contains(slot))
     }
 
-    /// How many there are.
+    /// Number of slots.
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|&word| word == 0)
     }
 
-    /// Adds those of `other`.
+    /// In-place union with `other`.
     pub fn add(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word |= other);
     }
 
-    /// Keeps those that are in `other`, too.
+    /// In-place intersection with `other`.
     pub fn keep(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word &= other);
     }
 
-    /// Takes those of `other` out.
+    /// Removes the slots of `other`.
     pub fn subtract(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word &= !other);
     }
@@ -164,7 +164,7 @@ impl SlotSet {
         Slot::try_from(index * 64 + word.trailing_zeros() as usize).ok()
     }
 
-    /// The longest runs of neighbours, ascending.
+    /// The maximal contiguous ranges, ascending.
     pub fn runs(&self) -> Vec<SlotRun> {
         let run_from = |from: Slot| {
             let first = self.find(from, true)?;

@@ -1,12 +1,12 @@
-//! What the store counts, for `/metrics` and `INFO`.
+//! Store statistics, for `/metrics` and `INFO`.
 
 use crate::room::DiskStats;
 use crate::tree::TreeStats;
 
-/// Counters and gauges of an engine. Counters run from the opening of the store.
+/// Counters and gauges of an engine. Counters start at zero when the store is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Rows in the store, old versions included, estimated.
+    /// Estimated number of rows, including old versions.
     pub rows_estimated: u64,
     pub memtable_bytes: u64,
     /// Bytes in live table files.
@@ -16,11 +16,11 @@ pub struct EngineStats {
     pub table_readers_bytes: u64,
     /// Table files at each level, from level 0 down.
     pub files_at_level: Vec<u64>,
-    /// Bytes that compactions still have to rewrite, estimated.
+    /// Estimated bytes that compactions still have to rewrite.
     pub compaction_pending_bytes: u64,
     pub compactions_running: u64,
     pub flushes_running: u64,
-    /// Bytes a second that writes are slowed to; 0 is not at all.
+    /// The throttled write rate in bytes per second; 0 if writes are not throttled.
     pub delayed_write_rate: u64,
     /// Whether the engine has stopped accepting writes until compaction catches up.
     pub write_stopped: bool,
@@ -28,16 +28,16 @@ pub struct EngineStats {
     pub background_errors: u64,
 }
 
-/// Damage on disk: bytes that do not match their checksum.
+/// Statistics on disk corruption (checksum mismatches).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DamageStats {
-    /// Reads and writes that have met it, or a compaction that has.
+    /// Number of reads and writes that failed because they, or a compaction, hit corruption.
     pub errors: u64,
-    /// The store is to be [mended](crate::Store::mend).
+    /// Whether the store needs to be [salvaged](crate::Store::mend).
     pub is_waiting: bool,
-    /// How often it was.
+    /// Number of completed salvages.
     pub times_mended: u64,
-    /// Slots of which rows may be missing here: not answered for before they were compared with other replicas.
+    /// Number of slots that may have lost rows. They serve no replica reads until anti-entropy has completed.
     pub incomplete_slots: u64,
 }
 
@@ -47,11 +47,11 @@ pub struct StoreStats {
     /// Batches committed; a long value takes several.
     pub commits: u64,
     pub rows_committed: u64,
-    /// Reads answered by the row cache.
+    /// Reads served by the row cache.
     pub cache_hits: u64,
     /// Reads of keys that were known to be absent.
     pub cache_absent: u64,
-    /// Reads that went on to the engine.
+    /// Reads that missed the row cache and went to the engine.
     pub cache_misses: u64,
     /// Keys in the row cache.
     pub cache_entries: u64,

@@ -1,4 +1,5 @@
-//! The store: one engine, the cache of newest rows before it, horizons, documents, and what happens on a bad disk.
+//! The store: an engine with a row cache in front of it, flush versions, metadata records, and disk failure
+//! handling.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
@@ -58,7 +59,7 @@ pub use purge::PurgeStep;
 pub use sweep::{SweepPass, SweepStep};
 pub use weigh::{Sample, Weigh, Weighed};
 
-/// How many keys a page of [`Store::live_keys`] may pass: some milliseconds of work.
+/// Maximum number of keys that one page of [`Store::live_keys`] scans: a few milliseconds of work.
 const PASSED_KEYS_MAX: usize = 1 << 14;
 
 const META_HORIZONS: &str = "storage.horizons";
@@ -71,37 +72,39 @@ pub struct Store {
     purge: PurgeHorizons,
     fsync: FsyncPolicy,
     poison: OnceLock<String>,
-    /// No row in the engine has a greater clock. Kept durable by the batches that raise it.
+    /// Upper bound on the timestamps of all rows in the engine. Persisted by the commits that raise it.
     clock_mark: AtomicU64,
-    /// Serialises what is written to the meta family from a state read before. Commits take it, too: never held while
-    /// something is read from the disk or synced.
+    /// Serializes read-modify-writes of the meta column family. Commits take it too, so it is never held
+    /// across a disk read or a sync.
     documents: Mutex<()>,
     census: Census,
-    /// How many keys the row cache has been taught since the start.
+    /// Number of keys that recounts have added to the row cache's Bloom filter since startup.
     keys_learnt: AtomicUsize,
-    /// The greatest clock of any row, or a little more.
+    /// The highest timestamp of any row, or slightly more.
     newest: AtomicU64,
     latest: Latest,
     changes: ChangeLog,
-    /// Rows of cells of an actor that there was no room for, to be written when there is.
+    /// Per-actor rows that were rejected by a full disk, to be written once space is available.
     refused: Mutex<Batch>,
-    /// Documents of the store's users that the disk had no room for, by name.
+    /// Callers' metadata records that were rejected by a full disk, by name.
     unwritten: Mutex<BTreeMap<String, Vec<u8>>>,
     hints: HintTallies,
     tree: Tree,
     incomplete: Incomplete,
     room: Room,
     usage: Usage,
-    /// Held while a copy takes the place of a damaged database: no tree or count is half of the one and half of the other.
+    /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
+    /// both.
     replacing: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
     /// As in [`StoreOptions`].
     large_elements: usize,
-    /// Keys that were found to have large collections which were not in memory, by their hashes: none is looked through twice.
-    /// Of those that do not fit there, the version of the register that they had then.
+    /// Hashes of the keys known to be large, uncached collections, so that none is scanned twice to find that
+    /// out. For a collection that does not fit in the cache, the value is its register's version at that
+    /// time.
     large: Mutex<HashMap<u64, Option<Version>>>,
-    /// Held by who loads one.
+    /// Held while a large collection is loaded.
     loading: Mutex<()>,
     /// Held while a very long string is read.
     assembling: Mutex<()>,
@@ -109,11 +112,12 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store in `options.dir`, or makes one there.
+    /// Opens or creates the store in `options.dir`.
     ///
     /// # Errors
-    /// [`StorageError::InUse`] when another process has it open, [`StorageError::UnknownFormat`] when another version
-    /// of Gyre wrote it, [`StorageError::Failed`] or [`StorageError::Damaged`] when it cannot be read.
+    /// [`StorageError::InUse`] if another process has it open, [`StorageError::UnknownFormat`] if another
+    /// version of Gyre wrote it, and [`StorageError::Failed`] or [`StorageError::Damaged`] if it cannot be
+    /// read.
     #[cfg(feature = "rocksdb")]
     pub fn open(options: &StoreOptions) -> Result<Store, StorageError> {
         let horizons = Horizons::default();
@@ -121,14 +125,14 @@ impl Store {
         Store::on_engine(Box::new(engine), horizons, options)
     }
 
-    /// An empty store in memory, gone when dropped.
+    /// Creates an empty in-memory store, whose data is lost when it is dropped.
     #[expect(clippy::missing_panics_doc, reason = "an empty disk in memory has nothing to fail on")]
     #[expect(clippy::expect_used, reason = "see above")]
     pub fn in_memory() -> Store {
         Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).expect("an empty disk opens")
     }
 
-    /// Opens the store on a pretended disk; `options.dir` and the sizes of RocksDB's parts are not looked at.
+    /// Opens the store on a simulated disk. Ignores `options.dir` and the RocksDB size options.
     pub fn open_memory(disk: &MemoryDisk, options: &StoreOptions) -> Result<Store, StorageError> {
         let horizons = Horizons::default();
         let engine = Memory::new(disk.clone(), horizons.clone());
@@ -187,7 +191,7 @@ impl Store {
             assembling: Mutex::default(),
             futile: Futile::default(),
         };
-        // Damage keeps no store from being opened: whoever counts meets it.
+        // Corruption must not prevent opening the store. A later recount will report it.
         if let Ok(true) = store.is_empty() {
             store.census.set_empty();
             store.cache.set_all_learnt(true);
@@ -195,80 +199,87 @@ impl Store {
         Ok(store)
     }
 
-    /// A batch to push rows into. Reuse it: [`Store::commit`] clears it.
+    /// Creates an empty batch. Reuse it: [`Store::commit`] clears it.
     pub fn batch(&self) -> Batch {
         Batch::default()
     }
 
-    /// What is known of `key` from memory: row cache, memtables, block cache. `None` when the disk must be asked.
+    /// Reads `key` from memory only: row cache, memtables and block cache. Returns `None` if disk I/O is
+    /// needed.
     pub fn try_read(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Memory, Strings::All)
     }
 
-    /// As [`Store::try_read`], for whoever wants to know versions, as for a digest: a long string is left empty.
+    /// Like [`Store::try_read`], but leaves a long string empty. For callers that need only versions, such as
+    /// for a digest.
     pub fn try_read_versions(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Memory, Strings::Short)
     }
 
-    /// Whether `key` may hold a string, or a deletion, that is as new as `version` or newer. Reads nothing. A row that is being
-    /// committed need not count. After a start all that is not newer than any row may.
+    /// Whether `key` may have a string or a tombstone at least as new as `version`. Does not read, and may
+    /// miss a row whose commit is in progress. After a restart, true for every version up to the newest in
+    /// the store.
     pub fn may_have_newer(&self, key: KeyRef<'_>, version: Version) -> bool {
         self.latest.row(key.hash64()) >= version.hlc
     }
 
-    /// `key` is about to be read, and changed under `version`: from now on [`Store::is_behind_change`] says so of older rows. Answers
-    /// whether no change of it is [in doubt](Store::doubt) that is as new.
+    /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
+    /// [`Store::is_behind_change`] is true for older rows. Returns whether `version` is newer than every RMW
+    /// of the key with an [unknown outcome](Store::doubt).
     pub fn begin_change(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
         self.latest.begin_change(hash, version.hlc);
         self.latest.doubtful(hash) < version.hlc
     }
 
-    /// A change of `key` under `version` was given up, but other nodes may have it. What is made without having seen it must be newer.
+    /// Records that an RMW of `key` with `version` was abandoned, although other nodes may have its row. A
+    /// later RMW that has not seen that row must get a newer version.
     pub fn doubt(&self, key: KeyRef<'_>, version: Version) {
         self.latest.doubt(key.hash64(), version.hlc);
     }
 
-    /// Whether a key that hashes to `hash` may have been changed under a clock as great as `clock`, a row's that has just been
-    /// committed: the change need not have seen the row.
+    /// Whether the key with `hash` may have an RMW at least as new as `clock`, the timestamp of a row that
+    /// was just committed. Such an RMW may have missed the row.
     pub fn is_behind_change(&self, hash: u64, clock: Hlc) -> bool {
         self.latest.change(hash) >= clock
     }
 
-    /// Another node than was asked first leads the changes that were asked for until `asked_at` of keys that hash to `hash`.
+    /// Records a primary failover: a node other than the original primary executes the RMWs of the key with
+    /// `hash` that were requested up to `asked_at`.
     pub fn take_over(&self, hash: u64, asked_at: Hlc) {
         self.latest.take_over(hash, asked_at);
     }
 
-    /// Whether [`Store::take_over`] may have said so of a change that was asked for at `asked_at`. After a start it may have of all that
-    /// is older.
+    /// Whether [`Store::take_over`] may have covered an RMW requested at `asked_at`. After a restart, true
+    /// for all earlier requests.
     pub fn is_taken_over(&self, hash: u64, asked_at: Hlc) -> bool {
         self.latest.taken_over_until(hash) >= asked_at
     }
 
-    /// The rows that were stored since change number `from`, by the numbers of this process; every read sees them.
-    /// Not cheap for a while after it was called: each commit then takes a lock.
+    /// The keys written since sequence number `from`, which is local to this process. All these writes are
+    /// visible to reads. For a while after each call, every commit takes an additional lock.
     pub fn changes_since(&self, from: u64) -> Changes {
         self.changes.since(from)
     }
 
-    /// Whether somebody has [asked for changes](Store::changes_since) of late.
+    /// Whether [`Store::changes_since`] was called recently.
     pub fn are_changes_asked(&self) -> bool {
         self.changes.is_asked()
     }
 
-    /// Whoever asks for changes is to hear that `key` has expired, for which no row is stored.
+    /// Adds the expiry of `key` to the change log, since an expiry writes no row.
     pub fn note_expired(&self, key: KeyRef<'_>) {
         self.changes.add(iter::once(Change { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
-    /// Says that keys of these hashes are about to be read, at most [`TOUCHED_MAX`] at a time: they then wait for memory together
-    /// instead of one after the other. Changes nothing but the time that takes.
+    /// Prefetches the cache entries of up to [`TOUCHED_MAX`] keys that are about to be read, so that their
+    /// memory stalls overlap. Affects only performance.
     pub fn touch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         self.cache.touch(hashes);
     }
 
-    /// The newest row of each cell of `key`, or [as many as are wanted](Extent). May touch the disk.
+    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Extent). May block on
+    /// disk I/O.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_ready(key, true)? {
             Some(record) => Ok(record),
@@ -276,18 +287,19 @@ impl Store {
         }
     }
 
-    /// As [`Store::read`], with or without a long string. `None` if the key has a large collection that is not in memory, unless it is wanted in
-    /// part.
+    /// Like [`Store::read`], with or without a long string. Returns `None` for a large collection that is not
+    /// cached, unless only some of its elements are requested.
     pub fn read_ready(&self, key: KeyRef<'_>, with_string: bool) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Disk, if with_string { Strings::All } else { Strings::Short })
     }
 
-    /// As [`Store::read`], for whoever wants to know versions, as for a digest: a long string is left empty. May touch the disk.
+    /// Like [`Store::read`], but leaves a long string empty. For callers that need only versions, such as for
+    /// a digest. May block on disk I/O.
     pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         self.read_ready(key, false)?.map_or_else(|| self.read(key), Ok)
     }
 
-    /// `record` of `key` as readers see it.
+    /// Applies the GC watermark and the flush version to `record` of `key`, for returning it to a reader.
     fn shown(&self, key: KeyRef<'_>, record: Record) -> Record {
         self.under_horizon(key.db, self.hide_dead(key, record)).detached()
     }
@@ -299,7 +311,7 @@ impl Store {
         strings: Strings,
     ) -> Result<Option<Record>, StorageError> {
         let lookup = self.cache.get(key);
-        // Requests look into memory first, and upkeep does not.
+        // Count only client requests as usage: they try memory first, and background tasks do not.
         if tier == Tier::Memory && self.usage.is_on() && !matches!(lookup, Lookup::Absent) {
             self.usage.note(key.slot(), key.hash64());
         }
@@ -314,7 +326,7 @@ impl Store {
                 let horizon = self.horizons.of(key.db);
                 let found = self.open_large(key)?.excerpt(places)?;
                 if found.is_cut() {
-                    // The string counts, and whoever lacks it is sent it.
+                    // The string is part of the result, and repair sends it to replicas that lack it.
                     return Ok(Some(self.read(key.to(Extent::Whole))?.excerpt(key.extent)));
                 }
                 self.incomplete.check(iter::once(key.slot()))?;
@@ -348,7 +360,7 @@ impl Store {
         Ok(Some(self.shown(key, record)))
     }
 
-    /// To be called after a page of the ring was read, of `from` to before `end`.
+    /// Fails if `from..end` overlaps an incomplete slot. Call it after reading that range.
     fn check_complete(&self, from: u64, end: u64) -> Result<(), StorageError> {
         let run = SlotRun::touching(PrefixRange { from, end });
         self.incomplete.check(run.into_iter().flat_map(SlotRun::iter))
@@ -359,12 +371,12 @@ impl Store {
         if horizon == Version::ZERO { record } else { record.under_horizon(horizon) }
     }
 
-    /// A page of the keys of database `db` (all databases if `None`) whose position prefix is in `from..end`, with
-    /// their records; `end` at most [`scan::PREFIX_END`]. May touch the disk.
+    /// A page of the keys of database `db` (all databases if `None`) whose position prefix is in `from..end`,
+    /// with their records. `end` is at most [`scan::PREFIX_END`]. May block on disk I/O.
     ///
-    /// A page ends on the border of a prefix once `keys_max` keys or `bytes_max` bytes were passed, keys of other
-    /// databases and dead keys included, so its time is bounded; there is always progress. Without `with_values` a
-    /// string's value is left empty (unless counters stand on it).
+    /// A page ends at a prefix boundary once `keys_max` keys or `bytes_max` bytes were scanned. That includes
+    /// dead keys and keys of other databases, so a page takes bounded time. Always makes progress. Unless
+    /// `with_values` is set, string values are left empty, except those that counters are based on.
     pub fn scan(
         &self,
         db: Option<u8>,
@@ -381,11 +393,12 @@ impl Store {
         Ok(page)
     }
 
-    /// A page of the keys of `db` that live at `now` and whose position prefix is in `from..end`. May touch the disk.
+    /// A page of the keys of `db` that are live at `now` and whose position prefix is in `from..end`. May
+    /// block on disk I/O.
     ///
-    /// Slots that are known to have none cost nothing. A page ends on the border of a prefix once it has `keys_max` keys or
-    /// `bytes_max` bytes, and after some milliseconds of dead keys and those of other databases: so it may be empty and yet not
-    /// the last. There is always progress.
+    /// Slots known to have no such keys are skipped. A page ends at a prefix boundary once it has `keys_max`
+    /// keys or `bytes_max` bytes, or after a few milliseconds of scanning dead keys and other databases. So
+    /// an empty page need not be the last. Always makes progress.
     pub fn live_keys(
         &self,
         db: u8,
@@ -421,13 +434,15 @@ impl Store {
         Ok(page)
     }
 
-    /// Up to `limit` entries of the expiry index that are due at `now`, earliest first: what [`Store::sweep`] would look
-    /// at. An entry names a row that was written with that expiry; newer rows of the cell may have replaced it since.
+    /// Up to `limit` entries of the expiry index that are due at `now`, earliest first: those that
+    /// [`Store::sweep`] would process. An entry identifies a row that was written with that expiry, and that
+    /// a newer row may have superseded since.
     pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<Due>, StorageError> {
         Ok(expiry::due(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
-    /// As [`Store::expired`], of the entries behind `cursor`; and where to go on, if there may be more that are due.
+    /// Like [`Store::expired`], for the entries after `cursor`. Also returns the next cursor if more entries
+    /// may be due.
     pub fn expired_behind(
         &self,
         cursor: ExpiryCursor,
@@ -439,25 +454,26 @@ impl Store {
         Ok((due, next))
     }
 
-    /// Up to which version database `db` was flushed; [`Version::ZERO`] if never.
+    /// The flush version of database `db`; [`Version::ZERO`] if it was never flushed.
     pub fn horizon(&self, db: u8) -> Version {
         self.horizons.of(db)
     }
 
-    /// Raises the horizon of each database to the one given for it, by database number. Durable on return, and in
-    /// force for every read and scan from then on. Horizons never fall.
+    /// Raises the flush versions to `horizons`, which is indexed by database number. On return they are
+    /// durable and apply to every read and scan. Flush versions never decrease.
     pub fn set_horizons(&self, horizons: &[Version]) -> Result<(), StorageError> {
         if self.put_horizons(horizons)? {
-            // Later commits see the horizons. Those that raise the clock mark need the lock meanwhile.
+            // Later commits see the new flush versions. Wait without the lock, which commits need to raise
+            // the clock mark.
             self.tree.await_commits(true);
             self.census.flush(self.horizons.all(), Hlc(self.newest.load(Ordering::SeqCst)));
             self.changes.lose();
         }
-        // Also if none has risen: whoever has raised them may not have come to this yet.
+        // Sync even if nothing advanced: the thread that raised the flush versions may not have synced yet.
         self.sync()
     }
 
-    /// Puts the horizons in force, not durably yet. Answers whether any has risen.
+    /// Installs the flush versions without syncing. Returns whether any advanced.
     fn put_horizons(&self, horizons: &[Version]) -> Result<bool, StorageError> {
         let _exclusive = self.documents.lock();
         let Some(merged) = self.horizons.merged_with(horizons) else { return Ok(false) };
@@ -471,46 +487,48 @@ impl Store {
         Ok(true)
     }
 
-    /// Puts everything committed so far on stable storage.
+    /// Persists all earlier commits to stable storage.
     ///
     /// # Errors
-    /// [`StorageError::Poisoned`] when that failed; the store accepts nothing more. [`StorageError::Full`] if there was no
-    /// room for it: then the engine writes all anew that may be missing, once there is.
+    /// [`StorageError::Poisoned`] if the sync failed; the store then accepts no more writes.
+    /// [`StorageError::Full`] if the disk is full; once space is available, the engine rewrites everything
+    /// that may be missing.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.sync().map_err(|error| self.fail(&error))
     }
 
-    /// To be called about once a second: lets go of files and memory that reads keep for the next one and did not use, and
-    /// looks how much room there is. While less than `reserve` bytes are free (0: a tenth of the disk, 2 GiB at most) the
-    /// store [is full](Store::is_full).
+    /// Periodic maintenance, to be called about once per second. Releases files and memory that reads have
+    /// cached but not used, and checks the free space. The store [is full](Store::is_full) while fewer than
+    /// `reserve` bytes are free (0 means a tenth of the disk, at most 2 GiB).
     pub fn maintain(&self, reserve: u64) {
         self.engine.release();
         let disk = self.room.look(self.engine.space(), Some(reserve));
-        // Also within the reserve: deletions must go on, or no room would ever come of them.
+        // Resume even within the reserve: deletions must proceed, or no space would ever be freed.
         let is_refused = self.room.is_refused() || self.has_refused_rows();
         if is_refused && disk.has_room_to_open() && self.write_again().is_ok() {
             self.room.set_refused(false);
         }
     }
 
-    /// The disk as it was last looked at.
+    /// The state of the disk at the last check.
     pub fn disk(&self) -> DiskStats {
         self.room.stats()
     }
 
-    /// Whether rows with values should be kept away from this store, for want of room on its disk. Nothing keeps them from
-    /// being committed as long as there is any: what was under way, deletions, documents.
+    /// Whether callers should stop sending rows with values to this store, because its disk is nearly full.
+    /// Advisory: commits of in-flight writes, deletions and metadata records succeed as long as any space is
+    /// left.
     pub fn is_full(&self) -> bool {
         self.room.is_full()
     }
 
-    /// Why the store accepts no more writes, if it does not.
+    /// The reason why the store rejects all writes, if it does.
     pub fn poisoned(&self) -> Option<StorageError> {
         self.poison.get().map(|reason| StorageError::Poisoned { reason: reason.clone() })
     }
 
-    /// What the store counts.
+    /// The store's statistics.
     pub fn stats(&self) -> StoreStats {
         let [cache_hits, cache_absent, cache_misses, cache_entries, cache_bytes] = self.cache.counts();
         StoreStats {
@@ -528,12 +546,12 @@ impl Store {
         }
     }
 
-    /// Batches that the engine has taken. While this grows, it takes writes.
+    /// Number of batches that the engine has accepted. If it increases, the engine is accepting writes.
     pub fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }
 
-    /// Writes memory to files and merges all files, dropping superseded rows. Slow; for maintenance.
+    /// Flushes the memtables and runs a full compaction, dropping superseded rows. Slow; for maintenance.
     pub fn compact(&self) -> Result<(), StorageError> {
         self.engine.compact()
     }
@@ -542,7 +560,8 @@ impl Store {
         self.poisoned().map_or(Ok(()), Err)
     }
 
-    /// What a failed write or sync means for those to come. If there was no room nothing was written, and it may be tried again.
+    /// Handles a failed write or sync. If the disk was full, nothing was written and the caller may retry.
+    /// Any other error poisons the store.
     fn fail(&self, error: &StorageError) -> StorageError {
         if let StorageError::Full { .. } = error {
             self.room.set_refused(true);

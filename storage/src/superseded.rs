@@ -1,4 +1,4 @@
-//! Which rows a compaction may drop.
+//! The compaction filter: decides which rows a compaction may drop.
 
 use std::sync::Arc;
 
@@ -8,36 +8,38 @@ use crate::horizon;
 use crate::row::Cell;
 use crate::version::Version;
 
-/// Looks at the rows of one compaction, in order, and tells which are superseded.
+/// Examines the rows of one compaction in order, and identifies the superseded ones.
 ///
-/// The first row seen of a cell stays: it is the newest one in this compaction, and what other files hold of the cell
-/// is either newer, which a later compaction sees first, or older. So the newest row of a cell is never dropped, be it
-/// a tombstone or not. A row at or before its database's horizon may always go, since every read puts a tombstone of
-/// the horizon's version in its place.
+/// The first row of each cell is kept, because it is the newest in this compaction. The cell's rows in other
+/// files are either newer, in which case a later compaction sees them first, or older. So the newest row of a
+/// cell is never dropped, even if it is a tombstone. A row at or below its database's flush version can
+/// always be dropped, because every read substitutes a tombstone of that version.
 ///
-/// An element of a list or a stream goes once a [floor](crate::elements) was seen that says that it was taken: floors come first. An older row of the
-/// same place is below it as well.
+/// A list or stream element is dropped if a [trim watermark](crate::elements) covers it; watermarks sort
+/// before the elements. The watermark then also covers the older rows with the same element ID.
 ///
-/// Parts of a long string go once a newer register row of their key was seen, which comes before them. They are not cells: the
-/// parts of a row that is still to be written must not drive out those of the row that is there.
+/// Parts of a long string are dropped after a newer register row of their key, which sorts before them. Parts
+/// are not treated as cells, because the parts of a row that is not written yet must not displace those of
+/// the current row.
 #[derive(Debug, Default)]
 pub(crate) struct Superseded {
     horizons: Arc<Vec<Version>>,
     cell: Vec<u8>,
-    /// The version of the newest register row of the key at hand.
+    /// The version of the current key's newest register row.
     register: Option<Version>,
-    /// The last key that has floors, and these.
+    /// The most recent key that has trim watermarks, and its watermarks.
     floors_of: Vec<u8>,
     floors: Elements,
 }
 
 impl Superseded {
-    /// For a compaction that begins while `horizons` (by database number) are in force.
+    /// Creates the filter for a compaction that begins under the flush versions `horizons`, indexed by
+    /// database number.
     pub(crate) fn new(horizons: Arc<Vec<Version>>) -> Superseded {
         Superseded { horizons, ..Superseded::default() }
     }
 
-    /// Whether the row, or the part, with this key and value may be dropped. What is neither is kept.
+    /// Whether the row or part with this key and value may be dropped. Entries that are neither are kept.
     pub(crate) fn drops(&mut self, row_key: &[u8], value: &[u8]) -> bool {
         let Ok(RowKey { db, cell: kind, part, version, key_bytes, .. }) = decode_row_key(row_key) else {
             return false;
@@ -58,7 +60,7 @@ impl Superseded {
         is_flushed || self.is_taken(kind, version, row_key.get(..key_bytes).unwrap_or_default(), value)
     }
 
-    /// Whether it is an element that was taken from its list, as a floor says that came before.
+    /// Whether the row is an element that a preceding trim watermark covers.
     fn is_taken(&mut self, cell: Cell, version: Version, key: &[u8], value: &[u8]) -> bool {
         match cell {
             Cell::Element { place } if place.kind == Kind::Head => {
@@ -128,13 +130,13 @@ mod tests {
     fn parts_go_after_their_row_and_not_before() {
         let mut filter = Superseded::new(Arc::default());
         assert!(!filter.drops(&key(0, b"k", Cell::Register, 5), b""));
-        // Parts of a row that is still to be written, of the row that is there, and of one before.
+        // Parts of a row that is not written yet, of the current row, and of an older row.
         for index in 0..2 {
             assert!(!filter.drops(&part(0, b"k", index, 6), b""));
             assert!(!filter.drops(&part(0, b"k", index, 5), b""));
             assert!(filter.drops(&part(0, b"k", index, 4), b""));
         }
-        // The row of these is in another file.
+        // The row of these parts is in another file.
         assert!(!filter.drops(&part(0, b"kk", 0, 3), b""));
         let mut filter = Superseded::new(Arc::new(vec![Version { hlc: Hlc(5), node: 3 }]));
         assert!(filter.drops(&part(0, b"k", 0, 5), b"") && !filter.drops(&part(0, b"k", 0, 6), b""));

@@ -1,19 +1,22 @@
-//! Merkle trees over ring positions: what repair compares.
+//! Merkle trees over ring positions, for anti-entropy (Dynamo, section 4.7).
 //!
-//! The hash of a range of the ring is the wrapping *sum* of one 64-bit hash for each key in it, of the key and its state
-//! ([`Record::state_digest`](crate::Record::state_digest): the newest version of each cell, and the expiry; values are
-//! not read, a version names its row). A Merkle tree hashes its children's hashes; with sums a parent is the sum of its
-//! children, so that nodes compare any range at any granularity whatever depth each keeps its leaves at, and a leaf can be
-//! hashed anew alone. Sums are as good at telling ranges apart as long as nobody crafts hashes, and who stamps versions
-//! is a node of the cluster.
+//! The digest of a range is the wrapping *sum* of one 64-bit hash per key, which covers the key and its state
+//! ([`Record::state_digest`](crate::Record::state_digest): the newest version of each cell, and the expiry).
+//! Values are not hashed, because a version identifies its row.
 //!
-//! Each slot has its own leaves ([`leaves`]), kept in a column family; their total is in memory. Commits mark what
-//! they change ([`marks`]); whoever wants a sum has marked leaves hashed anew first. Nothing hashes in the background: what
-//! is written often would be hashed again and again between two exchanges, and marked each time.
+//! In a classic Merkle tree a parent is the hash of its children; here it is their sum. So replicas can
+//! compare any range at any granularity, whatever the depth of their trees, and a leaf can be rehashed on its
+//! own. Sums detect differences equally well unless an attacker crafts hashes, and only cluster nodes assign
+//! versions.
 //!
-//! Where marks are not enough, because part of the tree is damaged, or
-//! because a deletion horizon rose and keys under it count no more, slots are *stale*: their set is a document, and every
-//! segment of a stale slot counts as marked.
+//! Each slot has its own leaves ([`leaves`]) in a column family, and their total in memory. Commits mark the
+//! segments that they change as dirty ([`marks`]), and a digest request first rehashes the dirty leaves.
+//! There is no background hashing: frequently written segments would be rehashed and marked dirty many times
+//! between two anti-entropy sessions.
+//!
+//! A slot is *stale* when dirty marks are insufficient: part of its tree is corrupt, or a flush version has
+//! advanced and hides keys. The set of stale slots is a metadata record, and every segment of a stale slot
+//! counts as dirty.
 //!
 //! ```text
 //! "storage.tree" = version u8 | [2,048 bytes: one bit per stale slot, lowest first]     in the meta family
@@ -41,7 +44,7 @@ pub(crate) mod hashing;
 pub(crate) mod leaves;
 pub(crate) mod marks;
 
-/// What is written below says how; another number, and trees are built anew.
+/// The format version of the trees. If the stored version differs, they are rebuilt.
 const VERSION: u8 = 1;
 const META_TREE: &str = "storage.tree";
 /// Bits of a position prefix below its slot.
@@ -65,12 +68,12 @@ impl PrefixRange {
         PrefixRange { from, end: from + (1 << SLOT_SHIFT) }
     }
 
-    /// Whether there is no prefix in it.
+    /// Whether the range contains no prefix.
     pub fn is_empty(&self) -> bool {
         self.from >= self.end.min(PREFIX_END)
     }
 
-    /// The slots that have a part in it, with that part as offsets from the slot's first prefix.
+    /// The slots that overlap the range, each with the overlap as offsets from the slot's first prefix.
     pub(crate) fn slots(self) -> impl Iterator<Item = (Slot, u32, u32)> {
         let end = self.end.min(PREFIX_END);
         let slots =
@@ -88,7 +91,7 @@ impl PrefixRange {
 pub struct RangeSum {
     /// The wrapping sum of the hashes of its keys.
     pub sum: u64,
-    /// How many keys count in it, deleted ones included.
+    /// Number of keys in the sum, including deleted ones.
     pub keys: u64,
 }
 
@@ -108,7 +111,7 @@ impl Sum for RangeSum {
     }
 }
 
-/// What repair compares of one key.
+/// The state of one key that anti-entropy compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyState {
     /// [`KeyRef::hash64`](crate::KeyRef::hash64) of the key.
@@ -117,64 +120,66 @@ pub struct KeyState {
     pub digest: u64,
     /// The greatest version in its record.
     pub newest: Version,
-    /// Whether it has a value, expired or not: false of a deleted key.
+    /// Whether the key has a value, even an expired one. False for a deleted key.
     pub is_live: bool,
-    /// Whether it has so many elements, or such long ones, that only those that differ should be sent.
+    /// Whether the key's elements are so numerous or long that only the differing ones should be sent.
     pub is_large: bool,
 }
 
 /// A page of key states.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyStates {
-    /// In the order of their rows, hence by prefix.
+    /// In row key order, and therefore by prefix.
     pub states: Vec<KeyState>,
-    /// The prefix to go on from; `None` when the range is done.
+    /// The prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordPage {
-    /// Database, key and record, in the order of their rows.
+    /// Database, key and record, in row key order.
     pub entries: Vec<(u8, Vec<u8>, Record)>,
-    /// The prefix to go on from; `None` when the range is done.
+    /// The prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
-/// What the trees of a store consist of, and what was done for them since it was opened.
+/// The size of a store's Merkle trees, and the work done on them since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TreeStats {
-    /// Keys that count, as of the last hashing.
+    /// Number of keys in the trees, as of the last hashing.
     pub keys: u64,
     pub leaves: u64,
-    /// Bytes that the trees take on disk, before compression and old versions.
+    /// Size of the trees on disk, before compression and without old versions.
     pub bytes: u64,
-    /// Segments (sixteenths of slots) to be hashed anew.
+    /// Number of segments (sixteenths of slots) that need rehashing.
     pub dirty_segments: u64,
-    /// Slots to be hashed as a whole, because they have no tree, a damaged one, or a horizon rose.
+    /// Number of slots that need a full rehash: their tree is missing or corrupt, or a flush version or GC
+    /// watermark advanced.
     pub stale_slots: u64,
-    /// Marks that commits have written.
+    /// Number of dirty marks written by commits.
     pub marks_written: u64,
-    /// Segments hashed anew.
+    /// Number of segments rehashed.
     pub segments_hashed: u64,
     pub keys_hashed: u64,
 }
 
-/// What is known in memory of the trees.
+/// The in-memory state of the Merkle trees.
 pub(crate) struct Tree {
     pub(crate) marks: Marks,
     heads: Mutex<Box<[Head]>>,
-    /// Held while the document is written. Slots are added before their segments are marked in memory.
+    /// Held while the metadata record is written. Slots are added before their segments are marked dirty in
+    /// memory.
     pub(crate) stale: Mutex<SlotSet>,
-    /// Held by whoever hashes.
+    /// Held while hashing.
     pub(crate) hashing: Mutex<()>,
-    /// Where the background task goes on: a slot.
+    /// The slot at which [`Store::refresh_tree`](crate::Store::refresh_tree) continues.
     pub(crate) hand: AtomicU32,
     marks_written: AtomicU64,
     segments_hashed: AtomicU64,
     keys_hashed: AtomicU64,
 }
 
-/// Adds the document of the stale slots to `batch`.
+/// Adds the metadata record of the stale slots to `batch`.
 pub(crate) fn put_stale(stale: &SlotSet, batch: &mut Batch) {
     let mut out = vec![VERSION];
     if !stale.is_empty() {
@@ -183,7 +188,7 @@ pub(crate) fn put_stale(stale: &SlotSet, batch: &mut Batch) {
     batch.put_meta(META_TREE, &out);
 }
 
-/// Reads that document; every slot is stale where there is none that this program can use.
+/// Decodes that record. If it is missing or unusable, every slot is stale.
 fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
     match bytes {
         Some([VERSION]) => SlotSet::default(),
@@ -193,8 +198,8 @@ fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
 }
 
 impl Tree {
-    /// The trees that `engine` holds. Of each slot its head is read, not its leaves. All slots are stale if heads or marks
-    /// cannot be read.
+    /// Loads the trees from `engine`. Reads each slot's head, but not its leaves. If the heads or the dirty
+    /// marks are unreadable, all slots are stale.
     pub(crate) fn open(engine: &dyn Engine) -> Result<Tree, StorageError> {
         let stored = decode_stale(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());
         let mut stale = stored.clone();
@@ -240,12 +245,13 @@ impl Tree {
         })
     }
 
-    /// Adds to `batch` that no slot is stale: for a new directory, which has no row.
+    /// Adds an empty set of stale slots to `batch`, for a new directory without rows.
     pub(crate) fn begin_empty(batch: &mut Batch) {
         put_stale(&SlotSet::default(), batch);
     }
 
-    /// A commit of `batch` begins: marks of what it changes are added to it, where they are not durable yet.
+    /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless a durable one
+    /// exists.
     pub(crate) fn begin(&self, batch: &mut Batch) -> Marking<'_> {
         let entered = self.marks.enter();
         let mut fresh: Vec<u32> =
@@ -261,8 +267,8 @@ impl Tree {
         Marking { entered, fresh }
     }
 
-    /// Waits for every commit that is under way. Generations end only while nobody hashes: `false`, and nothing was waited for,
-    /// if somebody does and the caller is not `patient`.
+    /// Waits for all commits in flight. This ends a generation, which requires the hashing lock. If hashing
+    /// is in progress and `patient` is not set, returns `false` without waiting.
     pub(crate) fn await_commits(&self, patient: bool) -> bool {
         let exclusive = if patient { Some(self.hashing.lock()) } else { self.hashing.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()
@@ -287,8 +293,8 @@ impl Tree {
         (0..SLOTS).zip(heads.iter()).filter(|(_, head)| head.sum.keys > 0).map(|(slot, _)| slot).collect()
     }
 
-    /// Makes `slots` stale in the document, with what else is in `batch`, through `write`. Their segments are marked
-    /// on return.
+    /// Adds `slots` to the stale set, which `write` persists together with the rest of `batch`. On return,
+    /// their segments are marked dirty.
     pub(crate) fn make_stale(
         &self,
         slots: &[Slot],
@@ -334,14 +340,15 @@ impl Tree {
     }
 }
 
-/// A commit whose marks are in its batch.
+/// A commit whose dirty marks are in its batch.
 pub(crate) struct Marking<'a> {
     entered: Entered<'a>,
     fresh: Vec<u32>,
 }
 
 impl<'a> Marking<'a> {
-    /// The batch is written: its marks are durable with its rows. The commit is under way until the answer is dropped.
+    /// Records that the batch is written, so its dirty marks are as durable as its rows. The commit stays in
+    /// flight until the returned guard is dropped.
     pub(crate) fn written(self) -> Entered<'a> {
         for segment in &self.fresh {
             let (slot, bit) = place_of(*segment);

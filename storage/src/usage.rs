@@ -1,7 +1,8 @@
-//! When keys were read, and how often: what eviction goes by.
+//! Access recency and frequency of keys, for LRU and LFU eviction.
 //!
-//! Redis keeps this beside each key. Here keys are on disk, and a read writes nothing there. So it is a table in memory, by the hashes of keys,
-//! which forgets those that were read longest ago. It is approximate: of two notes at once one may be lost.
+//! Redis stores these with each key. Gyre's keys are on disk, and a read must not write there. So it uses a
+//! set-associative table in memory, indexed by key hash, which evicts the least recently read keys. The table
+//! is approximate: one of two concurrent updates may be lost.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -11,27 +12,27 @@ use parking_lot::Mutex;
 use crate::key::Slot;
 use crate::version::UnixMillis;
 
-/// A key may be in any of so many cells, which are one line of the processor's cache.
+/// Associativity: a key can occupy any of this many cells, which fill one CPU cache line.
 const WAYS: usize = 8;
-/// A count halves when its key was not read for so long.
+/// A key's read count halves after this long without a read.
 const HALF_LIFE_SECONDS: u32 = 600;
-/// News beyond so many are dropped until they are taken.
+/// Maximum number of pending access reports. Further ones are dropped until the queue is drained.
 const NEWS_MAX: usize = 1 << 16;
 
-/// That a key was read just now.
+/// A report that a key was just read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Use {
     /// As [`KeyRef::hash64`](crate::KeyRef::hash64).
     pub hash: u64,
-    /// How often it was of late.
+    /// The key's recent read count.
     pub reads: u16,
 }
 
-/// See the [module](self). It takes no memory and notes nothing before it is [turned on](Usage::turn_on).
+/// See the [module](self). Allocates and records nothing until it is [turned on](Usage::turn_on).
 #[derive(Debug, Default)]
 pub struct Usage {
     buckets: OnceLock<Box<[Bucket]>>,
-    /// Seconds since the Unix epoch; 0 while it is off.
+    /// The current time in seconds since the Unix epoch; 0 while tracking is off.
     second: AtomicU32,
     news: Mutex<Vec<(Slot, Use)>>,
 }
@@ -40,24 +41,25 @@ pub struct Usage {
 #[repr(align(64))]
 struct Bucket([AtomicU64; WAYS]);
 
-/// What a cell holds. Empty ones were read in second 0.
+/// The content of a cell. An empty cell has `second` 0.
 #[derive(Clone, Copy, Debug, Default)]
 struct Note {
     second: u32,
     reads: u16,
-    /// Tells the keys of a bucket apart.
+    /// Distinguishes the keys of a bucket.
     tag: [u8; 2],
 }
 
 impl Usage {
-    /// Notes reads as of `now`, until it is called again. The first call makes a table of `bytes`, eight for each key.
+    /// Records reads with the time `now` until the next call. The first call allocates a table of `bytes`, at
+    /// eight bytes per key.
     pub fn turn_on(&self, now: UnixMillis, bytes: usize) {
         let buckets = (bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
         self.second.store(u32::try_from(now.0 / 1_000).unwrap_or(u32::MAX), Ordering::Relaxed);
     }
 
-    /// Notes nothing more.
+    /// Stops recording reads.
     pub fn turn_off(&self) {
         self.second.store(0, Ordering::Relaxed);
     }
@@ -66,7 +68,7 @@ impl Usage {
         self.second.load(Ordering::Relaxed) != 0
     }
 
-    /// A key of `slot` is read here.
+    /// Records a local read of a key in `slot`.
     pub(crate) fn note(&self, slot: Slot, hash: u64) {
         let Some((before, after)) = self.update(hash, |reads| reads.saturating_add(1)) else { return };
         if before.second != after.second || after.reads.is_power_of_two() {
@@ -77,23 +79,25 @@ impl Usage {
         }
     }
 
-    /// What other replicas should hear: each key that is read here once a second, and whenever its count has doubled.
+    /// Drains the reports for other replicas. A locally read key is reported once per second, and whenever
+    /// its count doubles.
     pub fn take_news(&self) -> Vec<(Slot, Use)> {
         std::mem::take(&mut self.news.lock())
     }
 
-    /// A key was read at another replica.
+    /// Records a read that another replica reported.
     pub fn hear(&self, Use { hash, reads }: Use) {
         self.update(hash, |own| own.max(reads));
     }
 
-    /// The end of the second in which a key was read last, and how often it was of late. Long ago and never, if it is not known.
+    /// The end of the second in which the key was last read, and its recent read count. For an unknown key,
+    /// second 0 and a count of 0.
     pub(crate) fn of(&self, hash: u64) -> (UnixMillis, u16) {
         let note = self.find(hash).map(|(_, note)| note).unwrap_or_default();
         (UnixMillis(u64::from(note.second) * 1_000 + 999), note.reads_at(self.second.load(Ordering::Relaxed)))
     }
 
-    /// Answers the note as it was, and as it is.
+    /// Returns the cell's content before and after the update.
     fn update(&self, hash: u64, count: impl FnOnce(u16) -> u16) -> Option<(Note, Note)> {
         let (second, (cell, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
         let after = Note { second, reads: count(before.reads_at(second)), ..before };
@@ -101,7 +105,7 @@ impl Usage {
         Some((before, after))
     }
 
-    /// The cell of a key, or the one that it would take.
+    /// The key's cell, or the cell that it would replace.
     fn find(&self, hash: u64) -> Option<(&AtomicU64, Note)> {
         let buckets = self.buckets.get()?;
         let Bucket(cells) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;

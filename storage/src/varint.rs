@@ -1,4 +1,4 @@
-//! Integers in as few bytes as they need, seven bits each, the low ones first (LEB128): 1 below 128, 10 at most.
+//! LEB128 variable-length integers: seven bits per byte, low bits first. One byte below 128, and at most ten.
 
 /// Appends `value`.
 pub fn put(out: &mut Vec<u8>, mut value: u64) {
@@ -15,7 +15,7 @@ pub const fn length(value: u64) -> usize {
     ((value | 1).ilog2() / 7 + 1) as usize
 }
 
-/// Takes an integer off the front; refuses one that is cut, or not in its shortest form.
+/// Parses an integer from the front of `bytes`. Rejects one that is truncated or not in shortest form.
 #[inline]
 pub fn take(bytes: &[u8]) -> Option<(u64, &[u8])> {
     match bytes {

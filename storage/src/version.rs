@@ -7,7 +7,7 @@ use std::fmt;
 pub struct Hlc(pub u64);
 
 impl Hlc {
-    /// The smallest clock value: before every stamp.
+    /// The smallest clock value, below every assigned timestamp.
     pub const ZERO: Hlc = Hlc(0);
 
     /// The first clock value of millisecond `ms` (values past 2^48 - 1 are clamped to it).
@@ -36,7 +36,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// Before every version a node can stamp. Stands for "no row".
+    /// Below every version that a node can assign. Represents "no row".
     pub const ZERO: Version = Version { hlc: Hlc::ZERO, node: 0 };
 }
 

@@ -1,5 +1,5 @@
-//! Bits that flip on disk: noticed, answered with an error and never with something older, mended without losing what can
-//! be read, and well again once the rows that were lost have come back.
+//! Tests of bit rot. Corruption is detected, and reads return an error, never stale data. Salvage keeps
+//! everything readable, and the store is healthy again once the lost rows are repaired.
 #![cfg(feature = "rocksdb")]
 #![allow(
     clippy::unwrap_used,
@@ -30,7 +30,7 @@ fn open(dir: &Path) -> Store {
 }
 
 fn try_open(dir: &Path) -> Result<Store, StorageError> {
-    // Reads go to the disk: little is cached.
+    // Minimal caches, so that reads go to disk.
     Store::open(&StoreOptions {
         row_cache_bytes: 0,
         block_cache_bytes: 1 << 10,
@@ -44,7 +44,7 @@ fn key(number: u64) -> Vec<u8> {
 }
 
 fn value(number: u64, round: u64) -> Vec<u8> {
-    // Does not compress, so that blocks hold few rows.
+    // Incompressible, so that each block holds few rows.
     (0..60).map(|at| (number * 31 + round * 7 + at * at * 13) as u8 ^ (number >> (at % 13)) as u8).collect()
 }
 
@@ -56,7 +56,7 @@ fn put(store: &Store, numbers: impl Iterator<Item = u64>, round: u64) {
     }
 }
 
-/// A store's files, the largest first.
+/// The store's SST files, largest first.
 fn tables(dir: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut tables: Vec<PathBuf> =
@@ -65,12 +65,12 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
     tables
 }
 
-/// Whether rows are in it, and not what another family keeps: there a key can be read.
+/// Whether the file holds rows, as opposed to another column family. Only row files contain plain key names.
 fn has_rows(table: &Path) -> bool {
     std::fs::read(table).unwrap().windows(4).any(|bytes| bytes == b"key:")
 }
 
-/// Damages every block.
+/// Corrupts every block.
 fn destroy(table: &Path) {
     (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip(table, block * 4_000));
 }
@@ -82,7 +82,7 @@ fn flip(file: &Path, at: u64) {
     opened.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
 }
 
-/// What a read of each key gives: the round it was written in, nothing, or an error.
+/// Reads every key. The result is the round in which it was written, `None`, or an error.
 fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
     let read = |number| {
         let record = store.read(KeyRef::new(0, &key(number)))?;
@@ -99,7 +99,7 @@ fn failed(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
     all.iter().filter(|(_, found)| found.is_err()).map(|(number, _)| *number).collect()
 }
 
-/// Sends all rows once more, as another replica would, and clears the marks, as repair would.
+/// Simulates anti-entropy: stores all rows again and clears the repair marks.
 fn heal(store: &Store, newest: impl Fn(u64) -> u64) {
     for number in 0..KEYS {
         let (key, value) = (key(number), value(number, newest(number)));
@@ -131,7 +131,7 @@ fn filled(dir: &Path, place: Place) -> Store {
         store.compact().unwrap();
         return store;
     }
-    // What is opened anew writes its log to a file of level 0.
+    // Reopening flushes the write-ahead log to a level-0 file.
     drop(store);
     let store = open(dir);
     assert!(store.stats().engine.files_at_level[0] > 0);
@@ -187,7 +187,7 @@ fn flipped_bit_costs_a_few_slots_of_one_replica_for_a_while() {
             assert!(matches!(found, Ok(Some(1)) | Err(StorageError::Incomplete)), "{number}: {found:?}");
             assert!(before[number].is_err() <= found.is_err(), "key {number} was lost, and is not missed");
         }
-        // Beside them the neighbours in the first and in the last slot of the gap.
+        // Salvage also loses the neighboring keys in the first and last slot of the gap.
         assert!(failed(&after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
         assert!(store.read_held(KeyRef::new(0, &key(unreadable[0]))).is_ok(), "repair may look");
@@ -256,7 +256,7 @@ fn what_is_written_while_a_copy_is_made_is_in_it() {
     check_healed(&open(dir.path()), |_| last);
 }
 
-/// Half of the rows were written again, to a file that is lost as a whole.
+/// Half of the rows are overwritten, in a file that is then lost entirely.
 #[test]
 fn a_node_alone_keeps_what_other_files_have() {
     for has_replicas in [false, true] {
@@ -268,7 +268,7 @@ fn a_node_alone_keeps_what_other_files_have() {
         let store = open(dir.path());
         let flat = tables(dir.path()).into_iter().find(|table| has_rows(table) && *table != deep).unwrap();
         destroy(&flat);
-        // Filters tell that the others are not in it, but for a few.
+        // Bloom filters exclude the other keys from that file, except for a few false positives.
         assert!((KEYS / 2..KEYS * 6 / 10).contains(&(failed(&read_all(&store)).len() as u64)));
         let lost = store.mend(has_replicas).unwrap();
         assert!(lost.len() > 10_000);
@@ -283,8 +283,8 @@ fn a_node_alone_keeps_what_other_files_have() {
     }
 }
 
-/// What follows from rows is made anew. Documents and hints nothing brings back: whoever meets the damage is told which file it
-/// is, and the file stays.
+/// Data derived from rows is rebuilt. Metadata records and hints cannot be recovered, so the operation that
+/// hits the corruption fails with the file's name, and the file is kept.
 #[test]
 fn damage_beside_the_rows_is_mended_or_told_by_the_name_of_its_file() {
     let dir = tempfile::tempdir().unwrap();
@@ -329,7 +329,7 @@ fn damage_beside_the_rows_is_mended_or_told_by_the_name_of_its_file() {
     assert!(mended > 0 && refused > 0, "{mended} {refused}");
 }
 
-/// A file says of rows below it that they are deleted. That must not be forgotten with the file.
+/// A file holds deletions of rows in lower levels. Losing the file must not resurrect those rows.
 #[test]
 fn deleted_rows_do_not_come_back_with_the_file_that_deleted_them() {
     let dir = tempfile::tempdir().unwrap();
@@ -353,7 +353,7 @@ fn deleted_rows_do_not_come_back_with_the_file_that_deleted_them() {
         let expected = [None, Some(2), Some(1)][(number % 3) as usize];
         assert!(found.is_err() || found == Ok(expected), "{number}: {found:?}");
     }
-    // With the marks the slots are read again: nothing is left there that others do not have.
+    // Once the marks are cleared, the slots serve reads again, and hold no rows that other replicas lack.
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
     assert!(read_all(&store).iter().all(|(number, found)| number % 3 > 0 || *found == Ok(None)));
 }
@@ -361,8 +361,8 @@ fn deleted_rows_do_not_come_back_with_the_file_that_deleted_them() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
-    /// Rows in several files and levels, any bits of any files flipped: no read gives anything but the newest row or an
-    /// error, what could be read can still be read after mending, and then the rest comes back.
+    /// With rows in several files and levels and arbitrary bit flips, every read returns the newest row or an
+    /// error. Salvage keeps everything that was readable, and repair restores the rest.
     #[test]
     fn nothing_readable_is_lost_and_nothing_old_is_read(
         rounds in prop::collection::vec((0..3u8, 0..KEYS, 1..KEYS), 2..5),

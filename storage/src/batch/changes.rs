@@ -1,11 +1,11 @@
-//! Taking encoded batches apart.
+//! Decoder for encoded write batches.
 
 use super::{HEADER_BYTES, TAG_DELETE, TAG_DELETE_FAMILY, TAG_PUT, TAG_PUT_FAMILY};
 use crate::encode::take_varint;
 use crate::error::StorageError;
 use crate::family::Family;
 
-/// One change of an encoded batch: a put, or with no value a deletion.
+/// One operation of an encoded batch: a put, or a deletion if `value` is `None`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change<'a> {
     pub(crate) family: Family,
@@ -13,7 +13,7 @@ pub(crate) struct Change<'a> {
     pub(crate) value: Option<&'a [u8]>,
 }
 
-/// Takes an encoded batch apart.
+/// Iterates over the operations of an encoded batch.
 pub(crate) fn changes(encoded: &[u8]) -> impl Iterator<Item = Result<Change<'_>, StorageError>> {
     let mut rest = encoded.get(HEADER_BYTES..).unwrap_or_default();
     std::iter::from_fn(move || {

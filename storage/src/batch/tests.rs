@@ -1,4 +1,4 @@
-//! What is put into a batch, read from its bytes.
+//! Round-trip tests of the batch encoding.
 
 use super::changes::Change;
 use super::*;

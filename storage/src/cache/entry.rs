@@ -1,4 +1,4 @@
-//! What the row cache has of a key.
+//! An entry of the row cache.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use crate::record::{Collection, Life, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell, Row};
 use crate::version::Version;
 
-/// A key (database, then key bytes) and, from `start` on, its encoded record, in one allocation; and its elements, if it has any.
+/// A cached key. One allocation holds the database number, the key bytes and, from `start` on, the encoded
+/// record. Elements are held separately.
 pub(super) struct Entry {
     pub(super) hash: u64,
     pub(super) bytes: Arc<[u8]>,
@@ -42,7 +43,8 @@ impl Entry {
     }
 }
 
-/// Puts the entry that results from `row` into `scratch`. Answers what that makes of the key; `None` if it changes nothing.
+/// Encodes the result of merging `row` with `entry` into `scratch`. Returns the change in the key's effective
+/// expiry, or `None` if the row leaves the entry unchanged.
 pub(super) fn merge_into(
     entry: &Entry,
     row: &Row<'_>,
@@ -68,7 +70,7 @@ pub(super) fn merge_into(
     }
     let life = |record| counted.life(row.key.slot(), row.key.db, record);
     let before = life(record.clone());
-    // A counter on a register that is still to come takes the place of one that counts.
+    // A counter row based on a register that has not arrived yet replaces the actor's currently visible row.
     let is_counted_on =
         before != Life::NONE && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let after = if is_counted_on && !record.has_sibling_cells() {
@@ -86,7 +88,7 @@ pub(super) fn put_entry_key(out: &mut Vec<u8>, key: KeyRef<'_>) {
     out.extend_from_slice(key.key);
 }
 
-/// Appends the record that consists of just `row`. Does not allocate for a register row.
+/// Appends the record that consists of `row` alone. Does not allocate for a register row.
 pub(super) fn encode_row(row: &Row<'_>, out: &mut Vec<u8>) {
     let mut builder = RecordBuilder::default();
     builder.add(row);

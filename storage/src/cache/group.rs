@@ -1,4 +1,4 @@
-//! Groups of the row cache: what counts the rows under way, and where keys stand.
+//! Groups of the row cache: counters of in-flight rows, and the mapping from key hashes to groups.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,12 +7,13 @@ use crate::version::{Hlc, Version};
 pub(super) const STRIPES: usize = 256;
 pub(super) const GROUPS_PER_STRIPE: usize = 256;
 
-/// What is known of the rows of a group: in one place, since whoever looks waits for memory.
+/// The state of a group. The fields are adjacent so that an access costs a single cache miss.
 pub(super) struct Group {
     pub(super) begun: AtomicU64,
     /// Changes only under the stripe's lock.
     pub(super) done: AtomicU64,
-    /// The greatest version done, its clock and its node. Read and written only under the stripe's lock.
+    /// High-water mark: the highest finished version, as timestamp and node ID. Accessed only under the
+    /// stripe's lock.
     mark: [AtomicU64; 2],
 }
 
@@ -22,7 +23,7 @@ impl Group {
         Group { begun: AtomicU64::default(), done: AtomicU64::default(), mark }
     }
 
-    /// Raises the mark to `version`. Answers whether that is above it.
+    /// Raises the mark to `version`. Returns whether `version` was above the previous mark.
     pub(super) fn raise_mark(&self, version: Version) -> bool {
         let [hlc, node] = &self.mark;
         let mark = Version { hlc: Hlc(hlc.load(Ordering::Relaxed)), node: node.load(Ordering::Relaxed) };
@@ -35,7 +36,7 @@ impl Group {
     }
 }
 
-/// Which stripe, and which group of all.
+/// A stripe index and a global group index.
 pub(super) struct GroupAt {
     pub(super) stripe: usize,
     pub(super) group: usize,

@@ -1,8 +1,9 @@
-//! Taking in a large collection, which takes seconds, while its key is written.
+//! Loads a large collection into the cache, which takes seconds, while its key is being written.
 //!
-//! The row cache takes in only what was read while nothing of the group was written: a key that is written all the time would never come in. So
-//! whoever loads one says so before it reads. What is finished from then on is kept for it, and merged in. The entry is made at a moment when no
-//! row of the group is under way, as for any that is filled: by the loader, or by who finishes the last of them.
+//! A normal fill is rejected if the group was written during the read, so a continuously written key would
+//! never be cached. The loader therefore registers the key before reading. Rows that finish from then on are
+//! buffered and merged into the result. As with any fill, the entry is created when no row of the group is in
+//! flight: either by the loader, or by the thread that finishes the last in-flight row.
 
 use std::sync::atomic::Ordering;
 
@@ -13,23 +14,23 @@ use super::{Record, RowCache, Stripe, put_entry_key};
 use crate::key::KeyRef;
 use crate::row::Row;
 
-/// The key that is being loaded: one at a time.
+/// The key that is being loaded. Only one load runs at a time.
 #[derive(Debug, Default)]
 pub(super) struct Loading(Mutex<Option<Loaded>>);
 
 #[derive(Debug)]
 struct Loaded {
     hash: u64,
-    /// Database and key, as an entry has them.
+    /// Database number and key, encoded as in an entry.
     key: Vec<u8>,
-    /// What was finished since it began.
+    /// The rows that finished since the load began.
     missed: Record,
-    /// What was read, once all is.
+    /// The record read from the engine, once the read is complete.
     read: Option<Record>,
 }
 
 impl Loading {
-    /// `row`, whose key hashes to `hash`, is finished.
+    /// Buffers a finished `row`, whose key hashes to `hash`, if it belongs to the key being loaded.
     pub(super) fn finished(&self, hash: u64, row: &Row<'_>) {
         if let Some(loaded) = self.0.lock().as_mut().filter(|loaded| loaded.hash == hash)
             && loaded.key.split_first() == Some((&row.key.db, row.key.key))
@@ -41,7 +42,7 @@ impl Loading {
 
 #[expect(clippy::indexing_slicing, reason = "see `RowCache`")]
 impl RowCache {
-    /// `key` is going to be read, for [`RowCache::end_loading`]. Nobody else may be loading.
+    /// Registers `key` before it is read for [`RowCache::end_loading`]. No other load may be in progress.
     pub(crate) fn begin_loading(&self, key: KeyRef<'_>) {
         let hash = key.hash64();
         let _stripe = self.stripes[GroupAt::of(hash).stripe].lock();
@@ -51,7 +52,8 @@ impl RowCache {
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
-    /// The engine has `record`: it is in the entry of the key from now on, or soon, if there is room. Answers what a reader may be shown.
+    /// Completes the load with the engine's `record`, which is cached now or shortly afterwards if it fits.
+    /// Returns the record that the reader must use.
     pub(crate) fn end_loading(&self, key: KeyRef<'_>, record: Record) -> Record {
         let hash = key.hash64();
         let mut stripe = self.stripes[GroupAt::of(hash).stripe].lock();
@@ -64,8 +66,8 @@ impl RowCache {
         record
     }
 
-    /// Makes the entry of the key that is being loaded if that is of the group at `place`, all of it was read, and no row of the group is
-    /// under way.
+    /// Creates the entry for the key being loaded if the key belongs to the group at `place`, the read is
+    /// complete, and no row of the group is in flight.
     pub(super) fn enter_loaded(&self, stripe: &mut Stripe, place: &GroupAt) {
         let group = &self.groups[place.group];
         let mut loading = self.loading.0.lock();
@@ -88,7 +90,8 @@ impl RowCache {
         }
     }
 
-    /// The key that hashes to `hash`, if that is being loaded, is not read, or rows of it are gone which were.
+    /// Cancels the load of the key with `hash`, if any: the read was abandoned, or rows that it read were
+    /// deleted.
     pub(crate) fn cancel_loading(&self, hash: u64) {
         if self.is_loading.load(Ordering::Relaxed)
             && self.loading.0.lock().take_if(|loaded| loaded.hash == hash).is_some()

@@ -1,50 +1,51 @@
-//! Which keys the engine may have rows of, so that most reads of keys that are not there ask nobody.
+//! A Bloom filter of the keys that the engine may have, so that most reads of absent keys skip the engine.
 //!
-//! A blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom Filters", 2007) whose blocks
-//! are single machine words: a look is one load, an entry one atomic instruction. The price is accuracy: at 13 bits a key
-//! about 3 % of the keys that are not there look as if they were, at 6 bits about 13 %; those are read from the engine,
-//! as all are where no filter is. A key stays when its rows go.
+//! This is a blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
+//! Filters", 2007) whose blocks are single machine words: a lookup is one load, and an insertion is one
+//! atomic instruction. The price is accuracy: the false positive rate is about 3% at 13 bits per key, and
+//! about 13% at 6 bits. A false positive is read from the engine, as every key would be without a filter.
+//! Keys are never removed.
 //!
-//! The filter is of use once every key of the engine is in it: from the beginning if the engine was empty, otherwise
-//! after [`crate::Store::settle_counts`] has passed over all of them.
+//! The filter is usable once it contains every key of the engine: immediately if the engine was empty,
+//! otherwise after [`crate::Store::settle_counts`] has scanned all keys.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use zerocopy::FromZeros;
 
-/// Bits of a key in its word.
+/// Number of bits that a key sets in its word.
 const BITS: u32 = 4;
-/// Below so many bits a key the filter tells too little to be worth the pass over all keys.
+/// With fewer bits per key, the filter is too inaccurate to justify the scan of all keys.
 const BITS_A_KEY_MIN: usize = 4;
 
-/// A set of key hashes that may also claim to have others.
+/// A set of key hashes with false positives.
 pub(super) struct Presence {
-    /// A power of two of them, or none.
+    /// The length is a power of two, or zero.
     words: Box<[AtomicU64]>,
     is_complete: AtomicBool,
 }
 
 impl Presence {
-    /// An empty filter of at most `bytes_max` bytes; incomplete.
+    /// Creates an empty, incomplete filter of at most `bytes_max` bytes.
     pub(super) fn new(bytes_max: usize) -> Presence {
         let words = bytes_max / size_of::<AtomicU64>();
         let words = if words == 0 { 0 } else { 1 << words.ilog2() };
-        // Zeroed by the system, page by page as they are used. Where there is no memory for it, it goes without.
+        // The OS zeroes the pages lazily. If the allocation fails, the filter is disabled.
         let words = <[AtomicU64]>::new_box_zeroed_with_elems(words).unwrap_or_default();
         Presence { words, is_complete: AtomicBool::new(false) }
     }
 
-    /// Whether every key of the engine is in.
+    /// Whether the filter contains every key of the engine.
     pub(super) fn is_complete(&self) -> bool {
         self.is_complete.load(Ordering::SeqCst)
     }
 
-    /// Says whether every key of the engine is in.
+    /// Records whether the filter contains every key of the engine.
     pub(super) fn set_complete(&self, is_complete: bool) {
         self.is_complete.store(is_complete && !self.words.is_empty(), Ordering::SeqCst);
     }
 
-    /// For how many keys it is of use.
+    /// The number of keys up to which the filter is useful.
     pub(super) fn keys_max(&self) -> usize {
         self.words.len() * 64 / BITS_A_KEY_MIN
     }
@@ -60,14 +61,14 @@ impl Presence {
         word.is_none_or(|word| word.load(Ordering::SeqCst) & mask == mask)
     }
 
-    /// Sets the bits of `hash`. Answers whether they were set.
+    /// Sets the bits of `hash`. Returns whether all of them were already set.
     pub(super) fn insert(&self, hash: u64) -> bool {
         let (word, mask) = self.place(hash);
         word.is_none_or(|word| word.fetch_or(mask, Ordering::SeqCst) & mask == mask)
     }
 
     fn place(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
-        // The cache takes its stripes from other bits of the hash; here all of them count.
+        // Remix, so that all bits of the hash contribute; the cache selects stripes from only some of them.
         let mixed =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
         let mask = (0..BITS).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));

@@ -1,6 +1,6 @@
-//! Writers, repairs, readers and evictions interleaved, against a model.
+//! Model-based tests that interleave writes, repairs, reads and evictions.
 
-//! The cache against a model: what it answers is the newest record or nothing.
+//! A cache lookup must return the newest record or miss.
 
 use std::collections::HashMap;
 
@@ -11,18 +11,18 @@ use crate::row::Body;
 use crate::siblings::{Dot, Sibling, SiblingSet};
 use crate::version::{Hlc, UnixMillis};
 
-/// What an engine would hold: every row written, merged.
+/// The model of the engine: all written rows, merged per key.
 #[derive(Default)]
 struct Model {
     written: HashMap<usize, Record>,
     finished: HashMap<usize, Record>,
-    /// Deleted rows that may still be shown, until their forgetting ends.
+    /// Deleted rows that readers may still see until their deletion ends.
     leaving: HashMap<usize, Record>,
-    /// How often each key was forgotten.
+    /// Number of times each key's rows were deleted.
     forgotten: HashMap<usize, u64>,
 }
 
-/// What an actor of the interleaving is in the middle of.
+/// An operation in progress.
 enum Doing {
     Write {
         rows: Vec<(usize, Row<'static>)>,
@@ -42,7 +42,7 @@ enum Doing {
         record: Record,
         engine_done: bool,
     },
-    /// Puts a tombstone of the same version in the place of what the engine has: no reader may notice.
+    /// Replaces the engine's row with a tombstone of the same version. Readers must not observe this.
     Sweep {
         key: usize,
     },
@@ -65,7 +65,7 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
             Body::Counter { base: Version { hlc: Hlc(base), node: 1 }, sum: hlc.cast_signed() }
         }
         Cell::Siblings { actor } => {
-            // Each replaces the one before it, on a base that never falls.
+            // Each row replaces the previous one, and the base version never decreases.
             let mut set = SiblingSet::default();
             set.put(Sibling::new(Dot { event: hlc, actor }, None, b"value"));
             let mut bytes = Vec::new();
@@ -78,12 +78,12 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
     Row { key: KeyRef::new(0, KEYS[key]), cell, version, expiry: Some(UnixMillis(9)), body }
 }
 
-/// All keys share one group, so that they disturb each other as much as they can.
+/// All keys share one group, to maximize interference.
 fn hash(key: usize) -> u64 {
     77 + key as u64
 }
 
-/// Whether `record` holds, of every cell that matters, at least the row that `other` has.
+/// Whether `record` has, for every relevant cell, a row at least as new as that of `other`.
 fn covers(record: &Record, other: &Record) -> bool {
     other.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
 }
@@ -93,7 +93,7 @@ struct World {
     model: Model,
     doing: Vec<Doing>,
     scratch: Vec<u8>,
-    /// What a client has been shown of each key: reads may not go back.
+    /// The rows returned to clients so far, per key, to check that reads are monotonic.
     shown: HashMap<usize, Record>,
 }
 
@@ -118,7 +118,7 @@ impl World {
     fn start_read(&mut self, key: usize) {
         let finished = self.model.finished.entry(key).or_default().clone();
         let shown = self.shown.entry(key).or_default().clone();
-        // What is being forgotten may be shown or not: one reader has the deleted rows, the next one has not.
+        // While rows are being deleted, one reader may see them and the next may not.
         let leaving = self.model.leaving.entry(key).or_default();
         let floor = [finished, shown].map(|known| minus(&known, leaving));
         match self.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)) {
@@ -135,7 +135,7 @@ impl World {
         self.model.forgotten.get(&key).copied().unwrap_or_default()
     }
 
-    /// Forgets all that the key has, if no row is under way.
+    /// Begins deleting all rows of the key, unless a row is in flight.
     fn start_forget(&mut self, key: usize) {
         if self.cache.begin_alone(hash(key)) {
             let record = self.model.written.get(&key).cloned().unwrap_or_default();
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// From now on nobody need see what `record` covers.
+    /// Readers are no longer required to see the rows that `record` covers.
     fn lower_floors(&mut self, at: usize, record: &Record) {
         for known in [&mut self.model.finished, &mut self.shown] {
             let lower = minus(known.entry(at).or_default(), record);
@@ -167,8 +167,8 @@ impl World {
         }
     }
 
-    /// A client is shown `record`: it holds no unwritten row, and every row that was finished, or had been shown to
-    /// someone, when the read began.
+    /// Checks a `record` returned to a client. It must contain only written rows, and every row that had
+    /// finished or had been returned to a client when the read began.
     fn show(&mut self, key: usize, record: &Record, floor: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
         let written = written.merge(self.model.leaving.entry(key).or_default());
@@ -180,7 +180,7 @@ impl World {
         *shown = shown.merge(record);
     }
 
-    /// Takes the next step of one thing under way.
+    /// Advances one operation in progress by one step.
     fn step(&mut self, at: usize) {
         if self.doing.is_empty() {
             return;
@@ -198,7 +198,7 @@ impl World {
                 let (key, row) = rows[finished];
                 self.cache.finish(hash(key), begun[finished], &row, &Counted::default(), &mut self.scratch);
                 let record = Record::of_row(&row);
-                // A row that was forgotten before it was finished need not be seen.
+                // A row that was deleted before it finished need not be visible.
                 if covers(self.model.written.entry(key).or_default(), &record) {
                     let merged = self.model.finished.entry(key).or_default().merge(&record);
                     self.model.finished.insert(key, merged);
@@ -217,7 +217,7 @@ impl World {
             Doing::Read { key, ticket, floor, record: Some(record), forgotten } => {
                 let shown =
                     self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
-                // What was read before the key was forgotten may be shown once more, but no longer stays.
+                // A record read before the deletion may be returned once more, but must not be cached.
                 if forgotten == self.forgotten(key) || shown != record {
                     self.show(key, &shown, &floor);
                 }
@@ -251,14 +251,14 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
         |(key, actor, hlc, base)| {
             let cell = match actor {
                 None => Cell::Register,
-                // Low bits tell the cells apart; two actors have siblings.
+                // The low bits distinguish the cells; two actors have siblings.
                 Some(3) => Cell::Siblings { actor: 1 + base % 2 },
                 Some(actor) => Cell::Counter { actor },
             };
             let hlc = if actor == Some(3) { hlc * 2 + base % 2 } else { hlc * 2 };
-            // One version names one row: the low bits tell key and cell apart.
+            // A version identifies one row, so the low bits encode the key and the cell.
             let unique = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
-            // An actor counts on ever later bases.
+            // The base version of an actor's counter only increases.
             (key, row(key, cell, unique, base.min(hlc) * 16 + key as u64 * 4))
         },
     )
@@ -272,7 +272,7 @@ enum Move {
     Crowd(u64),
     Forget(usize),
     Sweep(usize),
-    /// All keys are in the filter all the time: it may be said at any time whether they are.
+    /// The filter always contains all keys, so it can be declared complete or incomplete at any time.
     Learnt(bool),
 }
 
@@ -291,10 +291,11 @@ fn any_move() -> impl Strategy<Value = Move> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Writers (new rows and repairs with old ones), readers, evictions, forgetting and sweeping, interleaved step by step.
+    /// Interleaves writes (new rows, and repairs with old ones), reads, evictions, deletions and sweeps step
+    /// by step.
     #[test]
     fn readers_never_see_stale_rows(knows in any::<bool>(), moves in prop::collection::vec(any_move(), 1..60)) {
-        // Room for about two entries in the stripe.
+        // The stripe fits about two entries.
         let mut world = World::new(STRIPES * 1_500);
         world.cache.set_all_learnt(knows);
         for step in moves {
@@ -306,7 +307,7 @@ proptest! {
                 Move::Sweep(key) => world.start_sweep(key),
                 Move::Learnt(are_all) => world.cache.set_all_learnt(are_all),
                 Move::Crowd(seed) => {
-                    // Other keys of the stripe push entries out.
+                    // Other keys of the stripe cause evictions.
                     let key = seed.to_be_bytes();
                     let key = KeyRef::new(1, &key);
                     let hash = hash(0).wrapping_add((seed | 1) << 48);
@@ -351,14 +352,14 @@ fn first_row_of_a_key_enters_if_nothing_came_between() {
     world.step(0);
     world.step(0);
     assert!(is_cached(&world, 0));
-    // Another of the group is under way when it begins, or begins before it ends.
+    // Another row of the group is in flight when this one begins, or begins before this one finishes.
     world.start_write(vec![(1, counter(1, 9))]);
     world.start_write(vec![(2, counter(2, 9))]);
     while !world.doing.is_empty() {
         world.step(0);
     }
     assert!(!is_cached(&world, 1) && !is_cached(&world, 2));
-    // A second row of a key, whose first left no entry.
+    // The second row of a key whose first row created no entry.
     world.start_write(vec![(1, counter(1, 10))]);
     world.step(0);
     world.step(0);
@@ -433,7 +434,7 @@ fn touching_waits_for_nobody_and_changes_nothing() {
     let begun = cache.begin(key.hash64(), false);
     cache.finish(key.hash64(), begun, &row, &Counted::default(), &mut scratch);
     let before = cache.counts();
-    // One key often, one whose stripe another thread has, more than are touched at a time.
+    // Prefetch a repeated key and a key whose stripe is locked, with more hashes than one call handles.
     let other = (0..)
         .map(|number| number << 40)
         .find(|hash| GroupAt::of(*hash).stripe != GroupAt::of(key.hash64()).stripe);

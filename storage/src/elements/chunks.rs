@@ -1,9 +1,10 @@
-//! Long strings that are changed in place.
+//! Long strings that are modified in place.
 //!
-//! Their bytes stand in *chunks*, each an element, so that a change writes the chunks that it touches. The first change of a long string puts
-//! all of it in chunks, and [says so](Place::REWRITTEN): its register's value is not looked at any more. What that only copies has the next version
-//! after the register's: so the first changes of two sides of a partition both stay. (If another string was written meanwhile, chunks that are newer
-//! lie over it.)
+//! The bytes are stored in *chunks*, one element each, so that an update writes only the chunks that it
+//! touches. The first update of a long string copies all of it into chunks and writes a
+//! [marker](Place::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied get
+//! the version just above the register's, so first updates on both sides of a partition both survive. (If
+//! another string was written in the meantime, newer chunks overlay it.)
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -12,39 +13,40 @@ use super::{Elements, Kind, Place};
 use crate::hyperloglog::HyperLogLog;
 use crate::version::Version;
 
-/// So many bytes are written to change one: an entry of the store should not be much smaller. Half of that is written to append one.
+/// The bytes written to change one byte; appending one writes half as many on average. An engine entry should
+/// not be much smaller.
 pub const CHUNK_BYTES: usize = 4 << 10;
-/// No string has more: 4 GiB, which no message could bring.
+/// Maximum number of chunks in a string: 4 GiB, more than any message can carry.
 const CHUNKS_MAX: u128 = 1 << 20;
 
 impl Place {
-    /// What says that the register's value is not that of the key any more: all of it stands in chunks, or it has expired, and
-    /// with it what was counted on it.
+    /// Marks the register's value as obsolete: either all of it was copied into chunks, or it expired along
+    /// with the counters based on it.
     pub const REWRITTEN: Place = Place { kind: Kind::Chunk, at: u128::MAX };
 
-    /// Whether what is there makes a string, and no collection: a part of it, or what was added to it.
+    /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.
     pub(crate) fn is_of_string(self) -> bool {
         matches!(self.kind, Kind::Chunk | Kind::Sketch)
     }
 
-    /// Whether it is that of a chunk further on than any string is long. A reader would make room for all before it.
+    /// Whether this is a chunk beyond the maximum string length. A reader would allocate all bytes before it.
     pub(super) fn is_beyond_strings(self) -> bool {
         self.kind == Kind::Chunk && self.at >= CHUNKS_MAX && self != Place::REWRITTEN
     }
 
-    /// The place of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of its string.
+    /// The ID of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of its string.
     pub fn chunk(index: usize) -> Place {
         Place { kind: Kind::Chunk, at: index as u128 }
     }
 }
 
 impl Elements {
-    /// Whether the register's value counts no more.
+    /// Whether the register's value is obsolete.
     pub(crate) fn is_rewritten(&self) -> bool {
         self.rewritten_at().is_some()
     }
 
-    /// Since when that is so.
+    /// The version at which the register's value became obsolete.
     pub(crate) fn rewritten_at(&self) -> Option<Version> {
         self.get(Place::REWRITTEN).map(|mark| mark.version)
     }
@@ -53,14 +55,14 @@ impl Elements {
         self.len(Kind::Chunk) > usize::from(self.is_rewritten())
     }
 
-    /// Whether they make a string, or a part of one.
+    /// Whether the elements form a string, or part of one.
     pub fn has_string(&self) -> bool {
         self.has_chunks()
             || [Kind::Chunk, Kind::Sketch].into_iter().any(|kind| self.has_others(kind))
             || self.len(Kind::Sketch) > 0
     }
 
-    /// The string that they make with the register's `value`, if there is one.
+    /// The string that the elements form together with the register's `value`, if any.
     pub(crate) fn string(&self, value: Option<&[u8]>) -> Option<Vec<u8>> {
         let value = value.filter(|_| !self.is_rewritten());
         if self.has_chunks() {
@@ -70,7 +72,7 @@ impl Elements {
     }
 }
 
-/// A string, of which parts may stand in chunks.
+/// A string that may be stored partly in chunks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Text<'a> {
     value: &'a [u8],
@@ -85,7 +87,7 @@ impl<'a> From<&'a [u8]> for Text<'a> {
 }
 
 impl<'a> Text<'a> {
-    /// What the register's `value` is with the chunks that there are among `elements`.
+    /// The register's `value`, overlaid with the chunks in `elements`.
     pub(crate) fn of(value: &'a [u8], elements: &'a Elements) -> Text<'a> {
         let value = if elements.is_rewritten() { &[] } else { value };
         let behind = elements.rank_of(Place::REWRITTEN);
@@ -95,7 +97,7 @@ impl<'a> Text<'a> {
         Text { value, chunks: Some(elements), length: end.max(value.len()) }
     }
 
-    /// How many bytes it has.
+    /// Length in bytes.
     pub fn len(&self) -> usize {
         self.length
     }
@@ -104,12 +106,13 @@ impl<'a> Text<'a> {
         self.length == 0
     }
 
-    /// Whether all of it stands in chunks.
+    /// Whether the whole string is stored in chunks.
     pub fn is_in_chunks(&self) -> bool {
         self.chunks.is_some_and(Elements::is_rewritten)
     }
 
-    /// The bytes of `range`, as far as there are any. Takes time by the length of that.
+    /// The bytes of `range`, clamped to the string's length. Takes time proportional to the length of the
+    /// result.
     pub fn get(&self, range: Range<usize>) -> Cow<'a, [u8]> {
         let (start, end) = (range.start.min(self.length), range.end.min(self.length));
         let Some(elements) = self.chunks else {
@@ -126,12 +129,13 @@ impl<'a> Text<'a> {
     }
 }
 
-/// Where the chunk at `place` begins in its string.
+/// The byte offset of the chunk at `place` in its string.
 fn start_of(place: Place) -> usize {
     usize::try_from(place.at).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }
 
-/// Puts what is `from` on in a string over those of its bytes that `bytes`, which is `start` on, has.
+/// Copies the overlapping part of `new`, which begins at string offset `from`, into `bytes`, which begins at
+/// offset `start`.
 fn put(bytes: &mut [u8], start: usize, from: usize, new: &[u8]) {
     let to = bytes.get_mut(from.saturating_sub(start)..).unwrap_or_default();
     let new = new.get(start.saturating_sub(from)..).unwrap_or_default();

@@ -3,10 +3,12 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// A field with a short value, or a member with its score. With its length it fills a multiple of 8 bytes.
+/// Fits a field with a short value, or a member with its score. With its length, it fills a multiple of 8
+/// bytes.
 const SHORT_MAX: usize = 38;
 
-/// Bytes that are cheap to copy: few are copied with their owner, so that whoever copies many looks at no other memory.
+/// Bytes that are cheap to clone. Short content is stored inline, so cloning many elements touches no other
+/// memory.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Short { len: u8, bytes: [u8; SHORT_MAX] },

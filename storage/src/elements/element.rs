@@ -1,4 +1,4 @@
-//! One element, and the order of sorted sets.
+//! A collection element, and the ordering of sorted sets.
 
 use std::cmp::Ordering;
 
@@ -8,17 +8,17 @@ use super::sequence::{Item, Key};
 use crate::varint;
 use crate::version::Version;
 
-/// A living element.
+/// A live element.
 #[derive(Clone, Debug)]
 pub struct Element {
     pub place: Place,
     pub version: Version,
-    /// As rows have it: the length of the name (varint), the name, the value.
+    /// Encoded as in rows: the length of the name (varint), the name, the value.
     pub(super) content: Content,
 }
 
 impl Element {
-    /// The element called `name`, whose `value` is as [`Element::value`] has it.
+    /// Creates the element called `name`. `value` has the format of [`Element::value`].
     pub fn new(place: Place, version: Version, name: &[u8], value: &[u8]) -> Element {
         let mut content = Vec::with_capacity(name.len() + value.len() + 5);
         varint::put(&mut content, name.len() as u64);
@@ -27,18 +27,19 @@ impl Element {
         Element { place, version, content: Content::from(&content[..]) }
     }
 
-    /// The element that a row says there is; `None` if `content` is none.
+    /// Decodes an element from a row; `None` if `content` is malformed.
     pub(super) fn of_row(place: Place, version: Version, content: &[u8]) -> Option<Element> {
         parts(content)?;
         Some(Element { place, version, content: Content::from(content) })
     }
 
-    /// What it is called; empty in lists.
+    /// The field or member name; empty in lists.
     pub fn name(&self) -> &[u8] {
         parts(&self.content).map_or(&[], |(name, _)| name)
     }
 
-    /// The value of a field or of an element of a list; the [encoded](score_key) score of a member of a sorted set; empty in sets.
+    /// The value of a hash field or list element, or the [encoded](score_key) score of a sorted set member.
+    /// Empty in sets.
     pub fn value(&self) -> &[u8] {
         parts(&self.content).map_or(&[], |(_, value)| value)
     }
@@ -63,7 +64,7 @@ impl Item for Element {
     }
 }
 
-/// A deletion.
+/// A tombstone.
 impl Item for (Place, Version) {
     type Key = Place;
 
@@ -72,15 +73,15 @@ impl Item for (Place, Version) {
     }
 }
 
-/// The name and the value of an element.
+/// Splits an element's content into name and value.
 fn parts(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name_bytes, rest) = varint::take(content)?;
     rest.split_at_checked(usize::try_from(name_bytes).ok()?)
 }
 
-/// A number for each score, in the order of scores: how they are stored.
+/// The order-preserving integer encoding in which scores are stored.
 pub fn score_key(score: f64) -> u64 {
-    // Redis knows one zero.
+    // Redis does not distinguish -0 from 0.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
@@ -89,7 +90,7 @@ pub(super) fn score_of(key: u64) -> f64 {
     f64::from_bits(if key >> 63 == 1 { key & !(1 << 63) } else { !key })
 }
 
-/// A member in the order of its sorted set: by score, then by name.
+/// A sorted set member, ordered by score, then by name.
 #[derive(Clone, Debug)]
 pub(super) struct Scored(pub(super) Element);
 
@@ -103,14 +104,14 @@ impl Item for Scored {
 
 impl Key for Scored {
     fn spread(&self) -> u64 {
-        // The score is last: the name before it need not be looked at.
+        // The score is at the end, so the name need not be parsed.
         self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
 }
 
 impl Ord for Scored {
     fn cmp(&self, other: &Scored) -> Ordering {
-        // Scores are stored as keys that sort.
+        // The score encoding preserves order.
         self.spread().cmp(&other.spread()).then_with(|| self.0.name().cmp(other.0.name()))
     }
 }

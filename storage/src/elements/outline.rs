@@ -1,31 +1,32 @@
-//! What two nodes compare of a large collection which they hold differently, so that they send each other little of it.
+//! Bucket digests: two replicas compare them to reconcile a large collection without transferring all of it.
 //!
-//! Places fall into *buckets* by their hashes. Each side adds up what it has in each bucket, and buckets that differ are sent. With as many
-//! buckets as make the sums as long as the rows of one, a difference among *n* elements costs some 60 √*n* bytes.
+//! Element IDs hash into *buckets*. Each replica sums the hashes of its elements per bucket, and only the
+//! buckets that differ are sent. The bucket count is chosen so that all digests together are about as long as
+//! the rows of one bucket. One difference among *n* elements then costs about 60 √*n* bytes.
 
 use super::{Place, hash_of, spot_of};
 use crate::version::Version;
 
-/// Sums of an outline at most: more would make it longer than what it saves.
+/// Maximum number of buckets. More digests would cost more bytes than they save.
 pub const OUTLINE_MAX: usize = 1 << 14;
-/// A row takes so many times the bytes of a sum, about.
+/// Approximate size of a row, as a multiple of the size of a digest.
 const ROW_SUMS: usize = 8;
 
-/// A sum for each bucket. Their number is a power of two, so that a finer outline can be folded into a coarser one.
+/// One digest per bucket. The count is a power of two, so that more buckets can be folded into fewer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outline(pub Vec<u64>);
 
-/// In which buckets two outlines differ.
+/// The buckets in which two replicas' digests differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unlike {
-    /// How many there are.
+    /// Total number of buckets.
     pub buckets: u16,
-    /// Those that differ, ascending.
+    /// Indexes of the differing buckets, ascending.
     pub differing: Vec<u16>,
 }
 
 impl Outline {
-    /// Where either side may have rows that the other lacks.
+    /// The buckets in which either replica may have rows that the other lacks.
     pub fn unlike(&self, other: &Outline) -> Unlike {
         let buckets = self.0.len().min(other.0.len()).clamp(1, OUTLINE_MAX);
         let pairs = (0..).zip(folded(&self.0, buckets).zip(folded(&other.0, buckets)));
@@ -41,11 +42,12 @@ impl Unlike {
     }
 }
 
-/// An outline in the making.
+/// Builds the bucket digests of a collection.
 pub(crate) struct Outlining {
     sums: Vec<u64>,
     rows: usize,
-    /// Deletions are left out, as in digests, but for the newest: where nothing lives that is all that is compared.
+    /// The newest tombstone. As in the key's digest, others are ignored; if no element is live, only this one
+    /// is compared.
     deleted: Option<(Version, Place)>,
 }
 
@@ -54,7 +56,7 @@ impl Outlining {
         Outlining { sums: vec![0; OUTLINE_MAX], rows: 0, deleted: None }
     }
 
-    /// Takes in the newest row of `place`.
+    /// Adds the newest row of `place`.
     pub(crate) fn take(&mut self, place: Place, version: Version, is_living: bool) {
         self.rows += 1;
         if is_living {
@@ -79,7 +81,7 @@ impl Outlining {
     }
 }
 
-/// The same `sums` of fewer buckets.
+/// Folds `sums` into fewer buckets.
 fn folded(sums: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
     (0..buckets)
         .map(move |first| sums.iter().skip(first).step_by(buckets).copied().fold(0, u64::wrapping_add))

@@ -1,4 +1,5 @@
-//! What a change does to elements, as one row: it travels, is accepted and is stored as a whole.
+//! Element patches: all element writes of one command in a single row, which is sent, accepted and stored
+//! atomically.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,30 +9,32 @@ use super::{Clearing, Elements, Kind, Place};
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// No element, but a word to whoever reads the patch.
+/// Not an element: a directive that sets the version of the entries that follow it.
 const OLDER: Place = Place { kind: Kind::Head, at: u128::MAX };
 
-/// Rows of elements, most of which have the version of the row that brings them. Encoded:
+/// A list of element rows. Most have the version of the row that carries the patch. Encoding:
 ///
 /// ```text
 /// { kind u8 | place u128 BE | 0: a deletion ∣ 1 + length of content varint | content }
 /// ```
-/// The content is the length of the name (varint), the name, and the value; of a deadline the Unix time in milliseconds, of a floor how
-/// far it reaches (u64 BE; in streams as [`Clearing::content`] has it), and at [`OLDER`] the version that all elements behind it have (hlc u64 BE, node u64 BE).
+/// An element's content is the length of the name (varint), the name, and the value. For an expiry, it is the
+/// Unix time in milliseconds. For a trim watermark, it is the watermark's position (u64 BE; for streams, see
+/// [`Clearing::content`]). At [`OLDER`], it is the version of all following entries (hlc u64 BE, node u64
+/// BE).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
 
-/// One of them.
+/// One entry of a [`Patch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PatchedElement<'a> {
     pub place: Place,
     pub version: Version,
-    /// `None`: it is deleted.
+    /// `None` for a tombstone.
     pub content: Option<&'a [u8]>,
 }
 
 impl Patch {
-    /// All rows of `elements`, to be brought by a row of their newest version.
+    /// A patch with all rows of `elements`. The row that carries it must have their newest version.
     pub(crate) fn of(elements: &Elements) -> Patch {
         let (mut patch, mut last) = (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
         let mut rows: Vec<_> = elements.rows().collect();
@@ -47,17 +50,17 @@ impl Patch {
         patch
     }
 
-    /// Whether it says nothing.
+    /// Whether the patch has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The places it says something of.
+    /// The element IDs that the patch affects.
     pub fn places(&self) -> BTreeSet<Place> {
         Patch::read(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.place).collect()
     }
 
-    /// There is an element at `place`.
+    /// Sets the element at `place`.
     pub fn put(&mut self, place: Place, name: &[u8], value: &[u8]) {
         self.0.reserve(2 * size_of::<Place>() + name.len() + value.len());
         self.place(place);
@@ -68,21 +71,22 @@ impl Patch {
         self.0.extend_from_slice(value);
     }
 
-    /// All expire at `at`, or never.
+    /// Sets the collection's expiry; `None` removes it.
     pub fn expire(&mut self, at: Option<UnixMillis>) {
         self.place(Place::DEADLINE);
         varint::put(&mut self.0, if at.is_some() { 9 } else { 0 });
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// All that was pushed up to `reach` is gone: see [`Elements::floor_above`](super::Elements::floor_above).
+    /// Raises a list's trim watermark, deleting the elements pushed up to `reach`. See
+    /// [`Elements::floor_above`](super::Elements::floor_above).
     pub fn raise_floor(&mut self, floor: Place, reach: u64) {
         self.place(floor);
         varint::put(&mut self.0, 9);
         self.0.extend_from_slice(&reach.to_be_bytes());
     }
 
-    /// All that `clearing` covers is gone.
+    /// Raises a stream's trim watermark, deleting the elements that `clearing` covers.
     pub fn clear(&mut self, clearing: &Clearing) {
         self.place(clearing.floor);
         let content = clearing.content();
@@ -90,7 +94,7 @@ impl Patch {
         self.0.extend_from_slice(&content);
     }
 
-    /// What is added from now on has this version, which is older than that of the row.
+    /// Gives the entries added from now on `version`, which is older than the version of the carrying row.
     pub fn older(&mut self, version: Version) {
         self.place(OLDER);
         varint::put(&mut self.0, 17);
@@ -98,7 +102,7 @@ impl Patch {
         self.0.extend_from_slice(&version.node.to_be_bytes());
     }
 
-    /// There is none.
+    /// Deletes the element at `place`.
     pub fn delete(&mut self, place: Place) {
         self.place(place);
         self.0.push(0);
@@ -113,7 +117,7 @@ impl Patch {
         self.0
     }
 
-    /// What `bytes` say, brought by a row of `version`; `None` if they are no patch.
+    /// Decodes a patch carried by a row of `version`; `None` if `bytes` is malformed.
     pub fn read(bytes: &[u8], mut version: Version) -> Option<Vec<PatchedElement<'_>>> {
         let (mut elements, mut rest) = (Vec::new(), bytes);
         while !rest.is_empty() {
@@ -134,7 +138,8 @@ impl Patch {
     }
 }
 
-/// What `bytes` say of `place`, behind its length + 1, or 0 for a deletion; and what follows. `None` if it is no content.
+/// Parses the content of `place`, which is prefixed by its length + 1, or by 0 for a tombstone. Returns the
+/// content and the remaining bytes, or `None` if the content is malformed.
 pub(crate) fn take_content(place: Place, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, after) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;
@@ -144,7 +149,7 @@ pub(crate) fn take_content(place: Place, bytes: &[u8]) -> Option<(Option<&[u8]>,
     (is_well && !place.is_beyond_strings()).then_some(((length > 0).then_some(content), after))
 }
 
-/// Whether these are the length of a name, and at least as many bytes.
+/// Whether `content` starts with a name length followed by at least that many bytes.
 fn is_content(content: &[u8]) -> bool {
     varint::take(content).is_some_and(|(name, rest)| rest.len() as u64 >= name)
 }

@@ -1,34 +1,38 @@
-//! A long sequence of items in the order of their keys, cheap to copy: a B-tree whose nodes know how much is below them.
+//! A persistent (copy-on-write) order-statistic B-tree: a sorted sequence that is cheap to clone and supports
+//! access by rank.
 //!
-//! Copies share all nodes. Whoever changes one copies the few nodes on the way, and none if nobody else has them. Every operation takes time by
-//! the logarithm of the length.
+//! Clones share all nodes. An update copies only the shared nodes on its path. Every operation takes
+//! logarithmic time.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// Items of a leaf, and children of a branch, at most. One more, with which it is split, makes a power of two.
+/// Maximum number of items in a leaf or children in a branch. With the extra one that triggers a split, it is
+/// a power of two.
 const NODE_MAX: usize = 63;
-/// What is guessed at is multiplied by a length: there must be room for that.
+/// Low bits dropped before interpolating, so that multiplying by a node's length cannot overflow.
 const DROPPED_BITS: u32 = 8;
-/// Neighbours that have no more together become one.
+/// Adjacent nodes are merged if they have at most this many entries together.
 const MERGED_MAX: usize = NODE_MAX / 2;
 
-/// What a sequence has.
+/// An item of a [`Sequence`].
 pub(crate) trait Item: Clone {
-    /// What says where it belongs, and only it is there. Branches have nothing else of it.
+    /// The unique sort key. Branches store only keys.
     type Key: Key;
 
     fn key(&self) -> &Self::Key;
 }
 
 pub(crate) trait Key: Ord + Clone + Debug {
-    /// A number in the order of keys. The more evenly these numbers are spread, the less is looked at to find a key.
+    /// An order-preserving projection to an integer. The more uniformly it is distributed, the fewer probes a
+    /// search needs.
     fn spread(&self) -> u64;
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Sequence<T: Item> {
-    /// `None` if it never had an item: every record that is put together has some of these.
+    /// `None` until the first insertion, to avoid allocating: every record under construction has several
+    /// sequences.
     root: Option<Arc<Node<T>>>,
 }
 
@@ -40,19 +44,20 @@ enum Node<T: Item> {
 
 #[derive(Clone, Debug)]
 struct Child<T: Item> {
-    /// Items below it.
+    /// Number of items in the subtree.
     len: usize,
-    /// That of the first of them.
+    /// The subtree's smallest key.
     first: T::Key,
     node: Arc<Node<T>>,
 }
 
-/// A way down to a key. In each node the search begins where the key would be if all were spread evenly (interpolation search, Peterson 1957), and
-/// goes on from there in growing steps: most of a node is never read, and that is what takes the time.
+/// The descent to a key. Within each node, an interpolation search (Peterson, 1957) picks the first probe,
+/// and an exponential search continues from there. Memory accesses dominate the cost, and most of a node is
+/// never read.
 struct Search<'k, T: Item> {
     key: &'k T::Key,
     spread: u64,
-    /// Between these the node has its items.
+    /// Bounds on the `spread` of the current node's keys.
     from: u64,
     to: u64,
 }
@@ -62,10 +67,11 @@ impl<'k, T: Item> Search<'k, T> {
         Search { key, spread: key.spread(), from: 0, to: u64::MAX }
     }
 
-    /// The first of `len` places for which `is_before` does not hold. It must hold for all before that, and for none after.
+    /// The partition point: the first index below `len` for which `is_before` is false. It must hold for a
+    /// prefix only.
     fn place(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
         let (before, range) = (self.spread.saturating_sub(self.from), self.to.saturating_sub(self.from));
-        // A node has fewer items than the bits that are dropped can tell apart.
+        // `len` fits in the dropped bits, so the product cannot overflow.
         let guess = (before >> DROPPED_BITS) * len as u64 / ((range >> DROPPED_BITS) + 1);
         let (mut low, mut high, mut step) = (0, len, 1);
         let mut at = usize::try_from(guess).unwrap_or(len).min(len.saturating_sub(1));
@@ -82,13 +88,13 @@ impl<'k, T: Item> Search<'k, T> {
         low
     }
 
-    /// The first item of a leaf that is not before the key, and whether it has the key.
+    /// The index of the leaf's first item that is not less than the key, and whether it equals the key.
     fn item(&self, items: &[T]) -> (usize, bool) {
         let at = self.place(items.len(), |at| items.get(at).is_some_and(|item| item.key() < self.key));
         (at, items.get(at).is_some_and(|item| item.key() == self.key))
     }
 
-    /// The child of a branch that has the key, or would have it. Goes on there.
+    /// The index of the child that would contain the key. Narrows the search bounds to that child.
     fn child(&mut self, children: &[Child<T>]) -> usize {
         let is_before = |at| children.get(at).is_some_and(|child: &Child<T>| child.first <= *self.key);
         let after = self.place(children.len(), is_before);
@@ -114,7 +120,7 @@ impl<T: Item> Sequence<T> {
         self.root.as_deref().map_or(0, Node::len)
     }
 
-    /// The item that has `key`.
+    /// The item with `key`.
     pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
         let (mut node, mut search) = (self.root.as_deref()?, Search::new(key));
         loop {
@@ -128,12 +134,12 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// How many items are before `key`.
+    /// Number of items less than `key`.
     pub(crate) fn rank(&self, key: &T::Key) -> usize {
         self.partition_point(|other| other < key)
     }
 
-    /// How many items come before the first for whose key `is_before` does not hold. It must hold for all before that, and for none after.
+    /// Number of leading items whose key satisfies `is_before`, which must hold for a prefix only.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T::Key) -> bool) -> usize {
         let (Some(mut node), mut passed) = (self.root.as_deref(), 0) else { return 0 };
         loop {
@@ -149,7 +155,7 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// The item that has `rank` others before it.
+    /// The item at zero-based `rank`.
     pub(crate) fn nth(&self, rank: usize) -> Option<&T> {
         let (mut node, mut left) = (self.root.as_deref()?, rank);
         loop {
@@ -167,7 +173,7 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// The items from the one on that has `rank` others before it.
+    /// Iterates over the items, starting at `rank`.
     pub(crate) fn iter_from(&self, rank: usize) -> Iter<'_, T> {
         let (mut left, mut above) = (rank, Vec::new());
         let Some(mut node) = self.root.as_deref() else { return Iter { leaf: [].iter(), above } };
@@ -192,7 +198,7 @@ impl<T: Item> Sequence<T> {
         }
     }
 
-    /// Puts in `item`. Answers the one that had its key.
+    /// Inserts `item`. Returns the item that it replaced.
     pub(crate) fn put(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
@@ -204,7 +210,7 @@ impl<T: Item> Sequence<T> {
         former
     }
 
-    /// Takes out the item that has `key`, which must be there: else nodes are copied for nothing.
+    /// Removes the item with `key`. The key should exist; otherwise nodes are copied needlessly.
     pub(crate) fn remove(&mut self, key: &T::Key) -> Option<T> {
         let root = Arc::make_mut(self.root.as_mut()?);
         let removed = root.remove(Search::new(key));
@@ -218,7 +224,7 @@ impl<T: Item> Sequence<T> {
 }
 
 impl<T: Item> FromIterator<T> for Sequence<T> {
-    /// Of items in order. Much quicker than one after the other.
+    /// Bulk-loads sorted items, much faster than inserting them one by one.
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Sequence<T> {
         let mut items = items.into_iter().peekable();
         let mut level = Vec::new();
@@ -237,7 +243,7 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
 }
 
 impl<T: Item> Child<T> {
-    /// `None` if nothing is below `node`.
+    /// `None` if `node` is empty.
     fn of(node: Arc<Node<T>>) -> Option<Child<T>> {
         Some(Child { len: node.len(), first: node.first()?.clone(), node })
     }
@@ -259,7 +265,7 @@ impl<T: Item> Node<T> {
         }
     }
 
-    /// Answers the item that had the key, and the right half of the node if that has become too long.
+    /// Returns the replaced item, and the right half of the node if it was split.
     fn put(&mut self, item: T, mut search: Search<'_, T>) -> (Option<T>, Option<Child<T>>) {
         let right = match self {
             Node::Leaf(items) => {
@@ -268,7 +274,7 @@ impl<T: Item> Node<T> {
                     return (Some(std::mem::replace(former, item)), None);
                 }
                 if items.len() >= MERGED_MAX {
-                    // Else it would double beyond what a node ever has.
+                    // Otherwise the capacity would double beyond the maximum node size.
                     items.reserve_exact(NODE_MAX + 1 - items.len());
                 }
                 items.insert(at, item);
@@ -315,7 +321,8 @@ impl<T: Item> Node<T> {
     }
 }
 
-/// Where a node of `len` that is too long is split after something was put in `at`. Who adds at either end leaves full nodes behind.
+/// The split index for an overfull node of length `len` after an insertion at `at`. Inserting at either end
+/// leaves full nodes.
 fn split_at(at: usize, len: usize) -> usize {
     match at {
         0 => 1,
@@ -324,7 +331,7 @@ fn split_at(at: usize, len: usize) -> usize {
     }
 }
 
-/// Makes one of the child `at` and its neighbour if both have little.
+/// Merges child `at` with its neighbor if both are small.
 fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
     let left = at.saturating_sub(1);
     let Some([one, other]) = children.get(left..left + 2) else { return };
@@ -342,11 +349,11 @@ fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
     }
 }
 
-/// Items in order.
+/// An in-order iterator.
 #[derive(Clone, Debug)]
 pub(crate) struct Iter<'a, T: Item> {
     leaf: std::slice::Iter<'a, T>,
-    /// What follows on each level above.
+    /// The remaining children at each ancestor level.
     above: Vec<std::slice::Iter<'a, Child<T>>>,
 }
 
@@ -387,7 +394,7 @@ mod tests {
     }
 
     impl Key for usize {
-        /// Not at all even.
+        /// Deliberately skewed.
         fn spread(&self) -> u64 {
             (*self as u64).pow(3)
         }

@@ -1,4 +1,4 @@
-//! Elements obey the laws of rows, and a store shows the same of them as a model does, from memory and from the disk.
+//! Element merges obey the CRDT laws, and a store matches a model, whether it reads from memory or from disk.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn version(clock: u64) -> Version {
     Version { hlc: Hlc(clock), node: clock % 3 }
 }
 
-/// A change of the key.
+/// A write to the key.
 #[derive(Clone, Debug)]
 enum Step {
     Patch(BTreeMap<u8, Option<u8>>),
@@ -40,7 +40,7 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
         1 => Just(Step::Delete),
         1 => any::<Option<u64>>().prop_map(Step::Expire),
     ];
-    // No version has two rows.
+    // Versions are unique.
     prop::collection::btree_map(1u64..60, step, 0..14).prop_map(|steps| steps.into_iter().collect())
 }
 
@@ -106,7 +106,7 @@ proptest! {
         for at in order {
             let at = at.index(mixed.len() + 1);
             mixed.rotate_left(at);
-            // A row may come twice.
+            // A row may be delivered twice.
             mixed.extend(steps.first().cloned());
         }
         let mixed = record_of(&mixed);

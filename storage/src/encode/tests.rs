@@ -1,6 +1,6 @@
-//! Golden encodings, round trips, damage.
+//! Golden encodings and round trips of rows.
 
-//! Rows to bytes and back; damaged bytes are refused.
+//! Corrupt bytes must be rejected.
 
 use proptest::prelude::*;
 
@@ -30,7 +30,8 @@ fn golden_row(cell: Cell, expiry: Option<u64>, body: Body<'static>) -> Row<'stat
     Row { key: KeyRef::new(3, b"foo"), cell, version, expiry: expiry.map(UnixMillis), body }
 }
 
-/// The encoding is for ever: rows on users' disks look like this. A change needs a new format and a conversion.
+/// The encoding is frozen, because users' disks contain it. Changing it requires a new format and a
+/// migration.
 #[test]
 fn encoding_is_that_of_format_3() {
     let base = Version { hlc: Hlc(5), node: 6 };

@@ -1,4 +1,4 @@
-//! An engine in memory, on a disk that can be made to fail and to forget: for tests and simulation.
+//! An in-memory engine on a simulated disk with fault injection, for tests and simulation.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,22 +16,22 @@ use crate::room::Space;
 use crate::stats::EngineStats;
 use crate::superseded::Superseded;
 
-/// The size of a disk whose room is bounded.
+/// The reported size of a disk whose free space is limited.
 const BOUNDED_BYTES: u64 = 32 << 10;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A pretended disk. Cheap to clone: every clone is the same disk, and outlives the store opened on it.
+/// A simulated disk. Cheap to clone: all clones share one disk, which outlives the store opened on it.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     disk: Arc<RwLock<Disk>>,
     hang: Arc<Hang>,
 }
 
-/// What waits for the disk while it hangs.
+/// Blocks callers during an injected disk hang.
 #[derive(Debug, Default)]
 struct Hang {
-    /// Whether it hangs, and how many wait.
+    /// Whether the disk hangs, and the number of blocked callers.
     state: Mutex<(bool, usize)>,
     changed: Condvar,
 }
@@ -39,17 +39,17 @@ struct Hang {
 #[derive(Debug, Default)]
 struct Disk {
     families: [Entries; Family::ALL.len()],
-    /// What each batch since the last sync replaced, oldest batch first.
+    /// Undo log: the entries replaced by each batch since the last sync, oldest batch first.
     unsynced: Vec<Vec<Replaced>>,
     writes: u64,
     syncs: u64,
-    /// Rows that walks have come to, those stepped over included.
+    /// Number of rows that walks have visited or stepped over.
     rows_read: AtomicU64,
     write_fault: bool,
     sync_fault: bool,
-    /// How many more bytes fit; `None` is without end.
+    /// Free space in bytes; `None` for unlimited.
     room: Option<u64>,
-    /// Reads of [`Tier::Memory`] answer as if everything were on disk.
+    /// Whether [`Tier::Memory`] reads behave as if all data were on disk only.
     cold: bool,
 }
 
@@ -66,7 +66,7 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// Power fails: of the batches written since the last sync only the first `kept` survive.
+    /// Simulates a power failure: only the first `kept` batches written since the last sync survive.
     pub fn crash(&self, kept: usize) {
         let mut disk = self.disk.write();
         while disk.unsynced.len() > kept {
@@ -80,40 +80,39 @@ impl MemoryDisk {
         disk.sync_fault = false;
     }
 
-    /// How many batches a crash could forget now.
+    /// Number of batches that a crash could lose now.
     pub fn unsynced_batches(&self) -> usize {
         self.disk.read().unsynced.len()
     }
 
-    /// How many rows were read, or stepped over, by anyone.
+    /// Total number of rows read or stepped over.
     pub fn rows_read(&self) -> u64 {
         self.disk.read().rows_read.load(Ordering::Relaxed)
     }
 
-    /// From now on every write fails (or no longer does).
+    /// Sets whether writes fail.
     pub fn fail_writes(&self, failing: bool) {
         self.disk.write().write_fault = failing;
     }
 
-    /// From now on every sync fails (or no longer does).
+    /// Sets whether syncs fail.
     pub fn fail_syncs(&self, failing: bool) {
         self.disk.write().sync_fault = failing;
     }
 
-    /// From now on the disk, said to be one of 32 KiB, takes `bytes` more and is then full, so that what does not fit fails.
-    /// `None`: it has room without end again.
+    /// Limits the free space to `bytes`, on a disk that reports a size of 32 KiB. A write that does not fit
+    /// fails. `None` removes the limit.
     pub fn set_room(&self, bytes: Option<u64>) {
         self.disk.write().room = bytes;
     }
 
-    /// From now on whatever reads the disk or syncs waits (or no longer does). What is written without a sync, and reads of
-    /// memory, go on.
+    /// Sets whether disk reads and syncs block. Unsynced writes and memory-only reads are not affected.
     pub fn set_hanging(&self, is_hanging: bool) {
         self.hang.state.lock().0 = is_hanging;
         self.hang.changed.notify_all();
     }
 
-    /// How many reads and syncs wait since the disk hangs.
+    /// Number of reads and syncs that are blocked by the hang.
     pub fn waiting(&self) -> usize {
         self.hang.state.lock().1
     }
@@ -127,23 +126,23 @@ impl MemoryDisk {
         state.1 -= 1;
     }
 
-    /// Forgets which segments of the trees are dirty, as if that had been kept in memory only: for tests that break
-    /// things on purpose.
+    /// Discards the dirty markers of the Merkle tree segments, as if they had not been persisted. For tests
+    /// with planted bugs.
     pub fn lose_dirty_marks(&self) {
         self.disk.write().entries_mut(Family::Dirty).clear();
     }
 
-    /// Makes reads that may not touch the disk answer that they would have to (or no longer).
+    /// Sets whether memory-only reads report that they would need disk I/O.
     pub fn set_cold(&self, cold: bool) {
         self.disk.write().cold = cold;
     }
 }
 
 impl Disk {
-    /// Takes room for `bytes`.
+    /// Consumes `bytes` of free space.
     ///
     /// # Errors
-    /// [`StorageError::Full`] if they do not fit; the room is left as it was.
+    /// [`StorageError::Full`] if they do not fit. The free space is then unchanged.
     fn take_room(&mut self, bytes: u64) -> Result<(), StorageError> {
         let Some(room) = &mut self.room else { return Ok(()) };
         let left = room.checked_sub(bytes);
@@ -177,7 +176,7 @@ impl Disk {
         }
     }
 
-    /// Sets or removes an entry; gives what was there.
+    /// Sets or removes an entry, and returns the previous value.
     fn put(&mut self, family: Family, key: Vec<u8>, value: Option<Vec<u8>>) -> Option<Vec<u8>> {
         let entries = self.entries_mut(family);
         match value {
@@ -195,7 +194,7 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Opens `disk`. Compactions look at `horizons`.
+    /// Opens `disk`. Compactions apply the flush versions in `horizons`.
     pub(crate) fn new(disk: MemoryDisk, horizons: Horizons) -> Memory {
         Memory { disk, horizons }
     }
@@ -290,7 +289,7 @@ impl Engine for Memory {
     fn compact(&self) -> Result<(), StorageError> {
         let mut superseded = Superseded::new(self.horizons.all());
         let mut disk = self.disk.disk.write();
-        // What a compaction merges was flushed: a crash cannot take back the row that superseded another.
+        // Compaction inputs have been flushed, so a crash cannot lose a row that superseded another.
         disk.unsynced.clear();
         let [rows, ..] = &mut disk.families;
         rows.retain(|key, value| !superseded.drops(key, value));
@@ -300,7 +299,7 @@ impl Engine for Memory {
 
 struct MapCursor<'a> {
     entries: &'a Entries,
-    /// Counts where it has been, among rows.
+    /// Counts visited entries, for the row family only.
     rows_read: Option<&'a AtomicU64>,
     here: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
 }

@@ -31,56 +31,61 @@ use crate::stats::{DamageStats, EngineStats};
 
 /// How many levels `stats` reports.
 const LEVELS: usize = 7;
-/// A batch of this size or more holds large values, or thousands of rows: the time for a look at the memtables is nothing.
+/// A batch of at least this size holds large values or thousands of rows, so checking the memtable size costs
+/// little in comparison.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
-/// What the memtables may hold together before such a batch, in multiples of a flush: RocksDB counts them, but a batch larger
-/// than one makes it as large.
+/// Limit on the total memtable size before a large batch, in multiples of the flush size. RocksDB limits only
+/// the number of memtables, and a batch that is larger than a memtable enlarges it.
 const HELD_FLUSHES_MAX: usize = 4;
 
-/// How RocksDB says that the disk is full, and that it was. (Whoever met another error before has told that.)
+/// RocksDB's messages for a disk that is full, or was full earlier. (Any other earlier error was reported by
+/// the write that hit it.)
 const NO_SPACE: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// The engine on a RocksDB database.
 pub(crate) struct Rocks {
-    // Before the database, so that they are dropped first.
+    // Declared before the database, so that they are dropped first.
     in_memory: KeptIterators,
     on_disk: KeptIterators,
-    /// Held for writing while it is opened anew; `None` if that has failed.
+    /// Write-locked while the database is reopened; `None` if reopening failed.
     open: RwLock<Option<Arc<DB>>>,
-    /// It could not write, or could not be opened for writing: it takes nothing until it is opened anew.
+    /// Set after a failed write or a failed read-write open. Writes are rejected until the database is
+    /// reopened.
     is_shut: AtomicBool,
-    /// It was shut with writes that no sync had followed.
+    /// Whether writes were stopped while some were not yet synced.
     is_unsynced: AtomicBool,
     dir: PathBuf,
     tuned: tuning::Tuned,
     damage: Mutex<DamageStats>,
-    /// Held by who holds on to the open database for long, to copy or to merge it: it stays open, and reads do not wait.
+    /// Held during long operations (copying, compaction) to prevent the database from being reopened. Does
+    /// not block reads.
     at_work: Mutex<()>,
     to_os: WriteOptions,
     to_disk: WriteOptions,
 }
 
-/// The database while it stays open.
+/// A guard that keeps the database open.
 type Open<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
 impl Rocks {
-    /// Opens the database in `options.dir`, or makes one. The compaction filter looks at `horizons`.
+    /// Opens or creates the database in `options.dir`. The compaction filter applies the flush versions in
+    /// `horizons`.
     pub(crate) fn open(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
         let dir = options.dir.clone();
         std::fs::create_dir_all(&dir).map_err(|error| unusable(&dir, &error))?;
         exchange::settle(&dir)?;
         let tuned = tuning::Tuned::new(options, horizons);
         let (db, is_shut) = match tuned.open(&dir, true) {
-            // What is there can be read all the same.
+            // The existing data can still be read.
             Err(full @ StorageError::Full { .. }) => (tuned.open_read_only(&dir).map_err(|_| full)?, true),
             opened => (opened?, false),
         };
-        // No other process is using it.
+        // Safe now that no other process is using the directory.
         exchange::clear(&dir)?;
         Ok(Rocks::around(db, is_shut, dir, tuned))
     }
 
-    /// Opens the database in `options.dir`, and writes nothing there.
+    /// Opens the database in `options.dir` read-only.
     pub(crate) fn open_read_only(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
         let mut tuned = tuning::Tuned::new(options, horizons);
         tuned.database.create_if_missing(false);
@@ -115,8 +120,8 @@ impl Rocks {
         **open = None;
     }
 
-    /// Opens the database, which is closed; if it cannot be written, for reading alone. A compaction that meets damage stops all
-    /// writes: there is none while some is known.
+    /// Reopens the closed database, falling back to read-only. Compactions are disabled while corruption is
+    /// known, because a compaction that hits it stops all writes.
     fn open_anew(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
         let is_damaged = self.damage.lock().is_waiting;
         let opened = self.tuned.open(&self.dir, !is_damaged);
@@ -124,7 +129,7 @@ impl Rocks {
         match opened {
             Ok(db) => {
                 **open = Some(Arc::new(db));
-                // What it had in its log is in tables now.
+                // Recovery has flushed the write-ahead log to SST files.
                 self.is_unsynced.store(false, Ordering::Release);
                 Ok(())
             }
@@ -135,14 +140,14 @@ impl Rocks {
         }
     }
 
-    /// Nothing more is written until it is opened anew.
+    /// Rejects writes until the database is reopened.
     fn stop_writes(&self) {
         self.is_unsynced.store(true, Ordering::Release);
         self.is_shut.store(true, Ordering::Release);
     }
 
-    /// What went wrong; damage is noted. If the disk is full nothing more is written: a sync of the log would only fail, and
-    /// RocksDB does not forgive that.
+    /// Converts `error` and records corruption. A full disk stops writes, because a log sync would fail, and
+    /// RocksDB cannot recover from a failed sync.
     fn failed(&self, error: rocksdb::Error) -> StorageError {
         let error = failed(error);
         match error {
@@ -166,14 +171,14 @@ impl Rocks {
         let written = room.and_then(|()| {
             db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.failed(error))
         });
-        // A write reads no table: a compaction has met the damage, and nothing of the batch is written.
+        // A write reads no SST file, so a compaction hit the corruption, and none of the batch was written.
         if let Err(StorageError::Damaged { .. }) = written {
             self.stop_writes();
         }
         written
     }
 
-    /// Waits until the memtables are flushed if they hold more than so many flushes.
+    /// Flushes the memtables and waits, if they hold more than `flushes_max` times the flush size.
     fn hold(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
         let bytes_max = self.tuned.memtable_bytes * flushes_max;
         if integer(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
@@ -182,7 +187,7 @@ impl Rocks {
         flushing(db, || db.flush()).map_err(|error| self.failed(error))
     }
 
-    /// Walks the entries that begin with `key`, all of which have its prefix.
+    /// Walks the entries that begin with `key`. They all share its position prefix.
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,
@@ -280,7 +285,7 @@ impl Engine for Rocks {
         Space { size: disk.f_blocks * disk.f_frsize, free }
     }
 
-    /// Opens it anew. Reads wait for that.
+    /// Reopens the database, which blocks reads.
     fn make_writable(&self) -> Result<(), StorageError> {
         let mut open = self.open.write();
         if !self.is_shut.load(Ordering::Acquire) {
@@ -298,14 +303,14 @@ impl Engine for Rocks {
         self.on_disk.release();
     }
 
-    /// Batches name families by number; RocksDB numbers them in the order of their creation,
-    /// those that came later after those of a directory that was made before there were any.
+    /// Batches identify column families by number. RocksDB numbers families in creation order, so in a
+    /// directory that predates some of them, those are numbered last.
     fn check(&self) -> Result<(), StorageError> {
         let db = self.database()?;
         for family in Family::ALL.into_iter().filter(|family| *family != Family::Rows) {
             let mut probe = WriteBatch::default();
             probe.put_cf(&self::family(&db, family)?, [], []);
-            // Twelve bytes of header, the tag, then the number.
+            // The family number follows the 12-byte header and the tag.
             if probe.data().get(13).copied().map(usize::from) != Some(family as usize) {
                 return Err(StorageError::damaged(format!(
                     "column family {} has an unexpected number",
@@ -359,22 +364,23 @@ impl Engine for Rocks {
         let errors_before = errors();
         flushing(&db, || {
             db.flush().map_err(|error| self.failed(error))?;
-            // It flushes what was written since, and does not tell what went wrong.
+            // This call also flushes more recent writes, and does not report errors.
             db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
             Ok(())
         })?;
         if errors() == errors_before {
             return Ok(());
         }
-        // If it was for damage a write is refused for it: the next one sees to that.
+        // If the cause was corruption, this probe write is rejected. The next regular write handles that
+        // case.
         let mut probe = WriteBatch::default();
         probe.delete_cf(&family(&db, Family::Meta)?, []);
         if let Err(StorageError::Damaged { .. }) = db.write_opt(probe, &self.to_os).map_err(failed) {
             return Ok(());
         }
         drop((db, at_work));
-        // Once it has met the end of the disk, RocksDB refuses compactions whose input is larger than what is free, even if next
-        // to nothing would come out. Opened anew it tries.
+        // After running out of disk space, RocksDB rejects compactions whose input is larger than the free
+        // space, even if the output would be tiny. Reopening resets that.
         self.stop_writes();
         self.make_writable()?;
         Err(StorageError::Full { what: "a compaction was given up".into() })
@@ -408,14 +414,14 @@ impl Cursor for RocksCursor<'_, '_> {
 }
 
 impl tuning::Tuned {
-    /// Opens the database in `dir`, or makes one.
+    /// Opens or creates the database in `dir`.
     fn open(&self, dir: &Path, with_compactions: bool) -> Result<DB, StorageError> {
         manifest::check(dir)?;
         DB::open_cf_descriptors(&self.database, dir, self.families(dir, with_compactions))
             .map_err(|error| opening_failed(&error, dir))
     }
 
-    /// Opens the database in `dir`, and writes nothing there.
+    /// Opens the database in `dir` read-only.
     fn open_read_only(&self, dir: &Path) -> Result<DB, StorageError> {
         DB::open_cf_descriptors_read_only(&self.database, dir, self.families(dir, false), false)
             .map_err(|error| opening_failed(&error, dir))
@@ -431,8 +437,8 @@ impl tuning::Tuned {
     }
 }
 
-/// Ours in the order of their numbers, then those that another version of the program made: RocksDB opens all or
-/// none, and the format must be read before it can be refused.
+/// Gyre's column families in ID order, then any that another version of Gyre created. RocksDB must open all
+/// families, and an unsupported format can only be rejected after opening the database and reading it.
 fn family_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = Family::ALL.iter().map(|family| family.name().to_owned()).collect();
     for other in DB::list_cf(&Options::default(), dir).unwrap_or_default() {

@@ -1,17 +1,18 @@
-//! A look into the engine's memory that ends at the disk has cost half of a read, and the read begins anew. Where data is much larger than
-//! memory nearly all end so: then only a few are still tried.
+//! Miss backoff for memory-only reads. A memory-only read that turns out to need the disk costs half of a
+//! full read, which then starts over. If the data set is much larger than memory, almost all attempts miss,
+//! so only a sample is tried.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// After so many looks in a row that were in vain, only one in so many is taken.
+/// After this many consecutive misses, only one in this many attempts is made.
 const IN_A_ROW: u32 = 16;
 
-/// How many looks were in vain, or left out, since one has found something. Threads may lose each other's counts.
+/// Number of attempts that missed or were skipped since the last hit. Concurrent updates may be lost.
 #[derive(Debug, Default)]
 pub(crate) struct Futile(AtomicU32);
 
 impl Futile {
-    /// What `look` finds; `None` also if it is not worth being tried.
+    /// Returns the result of `look`, or `None` without calling it while backing off.
     pub(crate) fn unless<T, E>(&self, look: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
         let count = self.0.load(Ordering::Relaxed);
         let found = if count < IN_A_ROW || count.is_multiple_of(IN_A_ROW) { look()? } else { None };
@@ -24,7 +25,7 @@ impl Futile {
 mod tests {
     use super::*;
 
-    /// How many of `looks` are taken, if each finds `found`.
+    /// The number of `looks` attempts that are made, if each returns `found`.
     fn taken(futile: &Futile, looks: u32, found: Option<()>) -> u32 {
         let mut taken = 0;
         for _ in 0..looks {

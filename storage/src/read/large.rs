@@ -1,4 +1,5 @@
-//! Reading a key whose elements may be more than memory holds: some of them, or what all of them add up to.
+//! Streaming reads of a collection that may not fit in memory: a projection of its elements, or a summary of
+//! all.
 
 use std::collections::BTreeSet;
 
@@ -11,31 +12,32 @@ use crate::key::KeyRef;
 use crate::row::{Body, Cell};
 use crate::version::Version;
 
-/// How often a summary is begun anew since its key was replaced meanwhile.
+/// Maximum number of attempts at a summary, which restarts if the key is replaced concurrently.
 const TRIES_MAX: usize = 8;
 
-/// What becomes of an element that is [passed](Large::pass).
+/// What [`Large::pass`] does with an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     Keep,
-    /// It is left out, but the record has the lengths and the digest that it would have with it.
+    /// Omit the element, but include it in the record's lengths and digest.
     Count,
     Skip,
-    /// It is left out, and all behind it.
+    /// Omit the element and all that follow.
     Stop,
 }
 
-/// A key on disk.
+/// A reader for one key on disk.
 pub(crate) struct Large<'a> {
     engine: &'a dyn Engine,
-    /// What its rows begin with.
+    /// The common prefix of the key's row keys.
     shared: Vec<u8>,
-    /// Elements up to this are void. The register stands behind them, so it is looked at first.
+    /// Elements at or below this version are superseded. The register sorts after them, so it is read
+    /// separately first.
     base: Version,
 }
 
 impl<'a> Large<'a> {
-    /// `key`, of which all is void that is no newer than `horizon`.
+    /// Opens `key`, ignoring rows at or below the flush version `horizon`.
     pub(crate) fn open(
         engine: &'a dyn Engine,
         key: KeyRef<'_>,
@@ -50,13 +52,14 @@ impl<'a> Large<'a> {
         Ok(Large { engine, shared, base })
     }
 
-    /// The version up to which elements are void.
+    /// The version up to which elements are superseded.
     pub(crate) fn base(&self) -> Version {
         self.base
     }
 
-    /// The record with what concerns all its elements. Each other one that is not void, from the place `from` on, is shown to `choose`: its newest
-    /// row, as [`Elements::put`](crate::Elements::put) takes it.
+    /// Reads the record with its collection-wide rows. Passes the newest row of every other element that is
+    /// not superseded, from ID `from` on, to `choose`, in the form that
+    /// [`Elements::put`](crate::Elements::put) accepts.
     pub(crate) fn pass(
         &self,
         strings: Strings,
@@ -92,8 +95,8 @@ impl<'a> Large<'a> {
         Ok(found)
     }
 
-    /// The record with the digest and the lengths of all its elements, but of these themselves only the first that `is_wanted`, if any is. Strings
-    /// are left empty. Takes time by the number of elements, and no memory.
+    /// Reads the record with the digest and lengths of all elements, but keeps only the first element that
+    /// satisfies `is_wanted`, if any. Strings are left empty. Takes linear time and constant memory.
     pub(crate) fn summary(
         mut self,
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
@@ -106,7 +109,8 @@ impl<'a> Large<'a> {
                 if is_kept { Choice::Keep } else { Choice::Count }
             })?;
             self.base = found.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
-            // What was counted cannot be taken out again.
+            // If a new register superseded elements that were already counted, start over: they cannot be
+            // subtracted.
             if oldest.is_none_or(|oldest| oldest > self.base) {
                 return Ok(found);
             }
@@ -114,7 +118,8 @@ impl<'a> Large<'a> {
         Err(StorageError::Failed { what: "a large key is replaced faster than it can be read".into() })
     }
 
-    /// The record with the elements at `places`, and of what kinds there are more. Long strings are left empty.
+    /// Reads a projection: the elements with the IDs in `places`, and the kinds that have other elements.
+    /// Long strings are left empty.
     pub(crate) fn excerpt(&self, places: &[u8]) -> Result<Found, StorageError> {
         let named: BTreeSet<Place> = Place::all_of(places).chain([Place::REWRITTEN]).collect();
         let mut found = Found::default();

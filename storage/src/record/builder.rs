@@ -1,4 +1,4 @@
-//! Putting records together from rows.
+//! Builds records from rows.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl<'a> From<&'a Record> for RecordBuilder<'a> {
 }
 
 impl<'a> RecordBuilder<'a> {
-    /// Takes `row` in, unless a newer row of its cell is there already. The row's key is not looked at.
+    /// Adds `row`, unless its cell already has a newer row. Ignores the row's key.
     pub fn add(&mut self, row: &Row<'a>) {
         if let Some(register) = Register::of(row) {
             self.add_register(register);
@@ -47,12 +47,12 @@ impl<'a> RecordBuilder<'a> {
                 self.add_siblings(actor, row.version, base, Cow::Borrowed(set));
             }
             (Cell::Element { .. } | Cell::Patch, _) => self.elements.put_row(row),
-            // Not a row.
+            // The body does not match the cell: not a valid row.
             _ => {}
         }
     }
 
-    /// Takes every row of `record` in.
+    /// Adds every row of `record`.
     pub fn add_record(&mut self, record: &'a Record) {
         if let Some(register) = record.register() {
             self.add_register(register);
@@ -69,12 +69,12 @@ impl<'a> RecordBuilder<'a> {
         self.elements.see_others(record.elements().map_or(0, Elements::others));
     }
 
-    /// The elements so far, whatever the register says.
+    /// The elements added so far, including those that the register supersedes.
     pub(crate) fn elements_mut(&mut self) -> &mut Elements {
         &mut self.elements
     }
 
-    /// Whether the string of `version` was put in chunks since.
+    /// Whether the string with `version` has since been copied into chunks.
     pub(crate) fn is_rewritten_since(&self, version: Version) -> bool {
         self.elements.rewritten_at().is_some_and(|at| at > version)
     }
@@ -106,18 +106,19 @@ impl<'a> RecordBuilder<'a> {
         }
     }
 
-    /// The version up to which elements are void.
+    /// The version up to which elements are superseded.
     fn base(&self) -> Version {
         self.register.map_or(Version::ZERO, |register| register.version)
     }
 
-    /// The register, unless it is a ghost beside cells of actors, which count on its absence.
+    /// The register, unless it is a purge marker next to other cells, which are based on the absence of a
+    /// register.
     fn shown_register(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)
     }
 
-    /// Encodes what was collected.
+    /// Encodes the collected rows as a record.
     pub fn build(&self) -> Record {
         let value = self.shown_register().and_then(|r| r.value).unwrap_or_default();
         let mut out = Vec::with_capacity(HEAD_BYTES + 24 + self.counters.len() * COUNTER_BYTES + value.len());
@@ -129,12 +130,13 @@ impl<'a> RecordBuilder<'a> {
         record.with_elements(self.elements.above(self.base()).settled())
     }
 
-    /// The elements that were collected, if there are any.
+    /// The collected elements, if there are any.
     pub(crate) fn elements(&self) -> Option<Elements> {
         Some(self.elements.above(self.base()).settled()).filter(|elements| !elements.is_empty())
     }
 
-    /// Appends the encoded form of what was collected, but for elements; nothing if that is nothing.
+    /// Appends the encoding of the collected rows, without the elements. Appends nothing if there are no such
+    /// rows.
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         if self.register.is_none() && self.counters.is_empty() && self.siblings.is_empty() {
             return;

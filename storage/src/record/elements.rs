@@ -1,15 +1,15 @@
 //! The encoded form of a record with elements:
 //!
 //! ```text
-//! 64 | kinds of which there are more u8 | length of the head u32 | head, as of any record | { place: kind u8, at u128 BE | version: hlc u64, node u64 | length of content + 1
-//! varint, content ∣ 0 }
+//! 64 | bit mask of omitted kinds u8 | head length u32 | head (a record without elements) | elements
+//! element = ID (kind u8, at u128 BE) | version (hlc u64, node u64) | (content length + 1 varint, content) ∣ 0
 //! ```
 
 use super::{ELEMENTS, Record, put_version, version_at};
 use crate::elements::{Elements, Kind, Place, take_content};
 use crate::varint;
 
-/// Bytes of a place and a version.
+/// Length of an element ID and a version.
 const FIXED_BYTES: usize = 1 + 16 + 16;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
@@ -25,7 +25,7 @@ pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
     out
 }
 
-/// `None` if the bytes are none.
+/// Returns `None` if `bytes` is malformed.
 pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     let ([_, others], rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;

@@ -1,12 +1,12 @@
-//! Records below horizons: what a flush has deleted, and deletions that are over and done with.
+//! Applies flush versions and GC watermarks to records.
 
 use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
 use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// The record as it stands below a deletion horizon: every row at or before `horizon` is gone and the register
-    /// is at least a tombstone of that version. [`Version::ZERO`] is no horizon.
+    /// Applies the flush version `horizon`: drops every row at or below it, and makes the register at least a
+    /// tombstone of that version. [`Version::ZERO`] means no flush.
     pub fn under_horizon(&self, horizon: Version) -> Record {
         let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
         if horizon == Version::ZERO
@@ -24,7 +24,7 @@ impl Record {
         builder.build()
     }
 
-    /// The record without the elements up to `horizon`: dropped once, they need not be left out by each reader.
+    /// Drops the elements at or below `horizon`, so that each reader does not have to filter them.
     pub(crate) fn without_old_elements(self, horizon: Version) -> Record {
         match self.elements().map(|elements| elements.above(horizon)) {
             Some(elements) => self.with_elements(elements),
@@ -32,17 +32,17 @@ impl Record {
         }
     }
 
-    /// Whether some horizon may find the record dead, by one byte of it: plain values that do not expire, and keys that are
-    /// not there, never are.
+    /// A quick check, on the flags byte, of whether the record can be dead at any GC watermark. Plain values
+    /// without an expiry and absent keys never are.
     pub fn may_be_dead(&self) -> bool {
         let is_empty = |elements: &Elements| elements.kind().is_none();
         self.head().first().is_some_and(|flags| flags & (TOMBSTONE | EXPIRY | SIBLINGS) != 0)
             || self.elements().is_some_and(is_empty)
     }
 
-    /// Whether the register is a deletion that is over and done with at `horizon`: its row is at or before it, and a
-    /// tombstone that nothing counts on, or a value that had expired by then. This follows from the rows alone, no clock is
-    /// asked: replicas that hold the same rows agree.
+    /// Whether the key is dead at the GC watermark `horizon`: its register is at or below the watermark, and
+    /// is either a tombstone that no counter is based on or a value that had expired by then. This depends
+    /// only on the rows, not on a clock, so replicas with the same rows agree.
     pub fn is_dead_at(&self, horizon: Hlc) -> bool {
         if !self.may_be_dead() {
             return false;
@@ -67,14 +67,15 @@ impl Record {
             Some(_) => has_expired,
             None => !self.has_string() && self.counting().next().is_none(),
         };
-        // What counts on something newer has outlived the register: its database was flushed in between.
+        // A counter with a newer base outlives the register: the database was flushed in between.
         is_deleted && self.counters().all(|cell| cell.base <= register.version)
     }
 
-    /// The record as it stands when what is dead at `horizon` is forgotten: the register and every older row are gone.
-    /// What is left of a key that is dead as a whole is its *ghost*, which has the digest of [`Record::ABSENT`] and no
-    /// row, but counts as expired (its expiry says at which horizon), so that an increment begins a new register, and
-    /// siblings a new base.
+    /// Applies the GC watermark `horizon`: if the key is dead, drops the register and every older row.
+    ///
+    /// A completely dead key leaves a *purge marker*, which has no rows and the digest of [`Record::ABSENT`].
+    /// The marker counts as expired (its expiry is the watermark), so an increment writes a new register, and
+    /// siblings start on a new base.
     pub fn without_dead(&self, horizon: Hlc) -> Record {
         if !self.is_dead_at(horizon) {
             return self.clone();
@@ -88,7 +89,7 @@ impl Record {
         builder.build()
     }
 
-    /// Whether this is what is left of a key that is dead.
+    /// Whether this is the purge marker of a dead key.
     pub fn is_ghost(&self) -> bool {
         self.register().is_some_and(|register| register.version == Version::ZERO)
     }

@@ -1,36 +1,36 @@
-//! Until when a key lives, as its rows say.
+//! A key's effective expiry, derived from all its rows.
 
 use super::{Record, Register};
 use crate::elements::Elements;
 use crate::row::{Body, Row};
 use crate::version::{UnixMillis, Version};
 
-/// The first millisecond at which a key is not there any more, whatever is asked of it until then.
+/// A key's effective expiry: the first Unix millisecond at which the key no longer exists for any read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Life(u64);
 
 impl Life {
-    /// Of a key that is not there.
+    /// The key does not exist.
     pub(crate) const NONE: Life = Life(0);
-    /// Of a key that does not expire.
+    /// The key never expires.
     pub(crate) const FOREVER: Life = Life(u64::MAX);
 
-    /// Of a key with a value that has this expiry.
+    /// The effective expiry of a value with `expiry`.
     pub(crate) fn until(expiry: Option<UnixMillis>) -> Life {
         expiry.map_or(Life::FOREVER, |at| Life(at.0.min(u64::MAX - 1)))
     }
 
-    /// Whether it ends after `now`.
+    /// Whether the key still exists at `now`.
     pub(crate) fn is_left_at(self, now: UnixMillis) -> bool {
         self.0 > now.0
     }
 
-    /// When it ends, if it does.
+    /// The expiry time; `None` if the key never expires.
     pub(crate) fn end(self) -> Option<u64> {
         (self != Life::FOREVER).then_some(self.0)
     }
 
-    /// Of a key that has no row but `row`, when all rows at or before `horizon` are gone.
+    /// The effective expiry of a key whose only row is `row`, under the flush version `horizon`.
     pub(crate) fn of_row(row: &Row<'_>, horizon: Version) -> Life {
         match (Register::of(row), row.body) {
             (Some(register), _) if register.version > horizon => register.life(),
@@ -49,17 +49,17 @@ impl Register<'_> {
 }
 
 impl Record {
-    /// Until when the key lives, when all rows at or before `horizon` are gone: it has a [view](Record::view) before that,
-    /// and none after. Costs little for what is not written with contexts.
+    /// The effective expiry under the flush version `horizon`: the key has a [view](Record::view) before that
+    /// time, and none after. Cheap for keys without siblings.
     pub(crate) fn life(&self, horizon: Version) -> Life {
         let elements = self.elements().map(|elements| elements.since(horizon));
         let collection = elements.filter(|elements| elements.kind().is_some());
-        // A string shows before elements.
+        // A string takes precedence over elements.
         self.string_life(horizon)
             .max(collection.map_or(Life::NONE, |elements| Life::until(elements.expiry())))
     }
 
-    /// Until when it is a string.
+    /// The effective expiry of the key's string value.
     pub(super) fn string_life(&self, horizon: Version) -> Life {
         if self.has_sibling_cells() {
             self.under_horizon(horizon).life_of_siblings()
@@ -68,7 +68,7 @@ impl Record {
         }
     }
 
-    /// Until when there is a [plain view](Record::plain_view).
+    /// The effective expiry of the [plain view](Record::plain_view).
     fn plain_life(&self, horizon: Version) -> Life {
         let register = self.register().filter(|register| register.version > horizon);
         let elements = self.elements().map(|elements| elements.since(horizon));
@@ -85,7 +85,7 @@ impl Record {
         }
     }
 
-    /// The longest life of any value that is shown.
+    /// The latest effective expiry of any visible value.
     fn life_of_siblings(&self) -> Life {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));

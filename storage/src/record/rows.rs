@@ -1,4 +1,4 @@
-//! The rows that a record stands for, and which of them another lacks.
+//! Converts records back to rows, and computes which rows another record lacks.
 
 use super::{Record, SiblingCell};
 use crate::elements::{Elements, Patch, Place};
@@ -41,7 +41,8 @@ impl Record {
         register.into_iter().chain(counters).chain(siblings).chain(elements)
     }
 
-    /// Shows the same rows, but all elements as one patch, which a store takes in at once.
+    /// Visits the same rows as [`Record::rows`], but combines all elements into one element patch, which a
+    /// store applies atomically.
     pub fn each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
         self.rows(key)
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
@@ -52,8 +53,8 @@ impl Record {
         }
     }
 
-    /// The rows of this record that `other` lacks or has an older version of: what a repair sends. Cells that this
-    /// record's register has voided for ever are left out.
+    /// The rows that a repair must send: those that `other` lacks or has an older version of. Omits cells
+    /// that this record's register has permanently superseded.
     pub fn rows_missing_in<'a>(
         &'a self,
         other: &'a Record,
@@ -70,8 +71,8 @@ impl Record {
         })
     }
 
-    /// Whether whoever has this record need not be told `row`: it has the row, a newer one of the cell, or what makes
-    /// the row void.
+    /// Whether a replica with this record does not need `row`: it has that row, a newer row of the same cell,
+    /// or a row that supersedes it.
     pub fn covers(&self, row: &Row<'_>) -> bool {
         match (row.cell, row.body) {
             (Cell::Register, _) if row.version == self.base() => {

@@ -5,18 +5,20 @@
 //! cells × { actor u64, version (hlc, node), base (hlc, node), length u32, encoded set }      by ascending actor
 //! ```
 //!
-//! Each actor writes what it knows of all values of the key into its own cell, on top of the register version it has
-//! seen (the *base*). What a key holds is the join of the cells on the greatest base, and the register's value if that is
-//! the base and no cell has seen it replaced. So SET and DEL, which give the key a newer base, replace all siblings.
+//! Each actor writes its whole view of the key's siblings into its own cell, together with the register
+//! version that it has seen (the *base*). The key's state is the join of the cells on the greatest base. It
+//! also includes the register's value, if the register is that base and no cell has replaced the value. So
+//! SET and DEL, which give the key a newer base, replace all siblings.
 //!
-//! A record keeps no cell that says nothing beside newer ones: one of which a newer cell on the same base descends, or
-//! one on an older base that is no newer than the newest base. That loses nothing: an actor's later rows descend from
-//! its earlier ones, so whatever makes a row void makes the older rows of its cell void, too, and merging still commutes,
-//! associates and is idempotent. Once one write has seen all others, its cell is the only one.
+//! A record drops redundant cells: a cell from which a newer cell on the same base descends, and a cell on an
+//! older base that is no newer than the newest base. This loses nothing. An actor's later rows descend from
+//! its earlier ones, so any row that supersedes a row also supersedes the older rows of that cell, and the
+//! merge remains commutative, associative and idempotent. Once a write has seen all others, its cell is the
+//! only one.
 //!
-//! What is void beside something *older* stays: its actor must stamp its next row after it, and so must find its version
-//! in the record. (A cell on an older base then does not count; it is left by a SET and a write with a context that met
-//! while the SET's clock was behind.)
+//! A cell that is superseded by an *older* version is kept, because its actor must find the cell's version in
+//! the record in order to assign a higher one to its next row. (Such a cell on an older base is ignored by
+//! reads. It arises when a SET with a lagging clock is concurrent with a write that has a context.)
 
 use std::borrow::Cow;
 
@@ -24,11 +26,12 @@ use super::{MalformedRecord, Record, Register, SIBLINGS, View, put_version, u64_
 use crate::siblings::{Dot, PLAIN, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// How many sibling cells a record may have. A record keeps cells only of actors that have not seen each other's writes.
+/// Maximum number of sibling cells in a record. Only actors with mutually concurrent writes have separate
+/// cells.
 const CELLS_MAX: usize = 1_024;
-/// What stands before the cells.
+/// Length of the header before the cells.
 const BLOCK_HEAD_BYTES: usize = 6;
-/// What stands before the set of each.
+/// Length of the header before each cell's set.
 const CELL_HEAD_BYTES: usize = 44;
 
 /// The newest row of one sibling cell of a record.
@@ -37,26 +40,27 @@ pub struct SiblingCell<'a> {
     /// The node incarnation that owns the cell.
     pub actor: u64,
     pub version: Version,
-    /// The register version that the set stands on.
+    /// The register version that the set is based on.
     pub base: Version,
     pub set: &'a [u8],
 }
 
-/// What all sibling cells of a record say together.
+/// The join of all sibling cells of a record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SiblingState<'a> {
-    /// The version that the set stands on: that of the register, or a newer one of which a cell knows.
+    /// The version that the set is based on: the register's, or a newer one that a cell refers to.
     pub base: Version,
-    /// The values that were written with a context. [`PLAIN`] stands for what was written without.
+    /// The values written with a context. The actor [`PLAIN`] represents writes without one.
     pub set: SiblingSet<'a>,
-    /// The write without a context that the record shows, if it shows one: what [`PLAIN`] must cover to replace it.
+    /// The dot of the visible write without a context, if any. A context must cover it, under [`PLAIN`], to
+    /// replace that write.
     pub plain: Option<Dot>,
 }
 
 /// One of the values that a client sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveSibling<'a> {
-    /// The write it came by; of [`PLAIN`] if that had no context.
+    /// The dot of the write that created the value. Its actor is [`PLAIN`] if the write had no context.
     pub dot: Dot,
     pub expiry: Option<UnixMillis>,
     pub value: View<'a>,
@@ -71,9 +75,9 @@ pub(super) struct StagedSiblings<'a> {
 }
 
 impl StagedSiblings<'_> {
-    /// Whether `other`, of the same cell, is to be taken instead: it is newer, or it is this row from before it was swept,
-    /// as of registers (see [`Register::yields_to`]). A row is swept value by value, so of two states of one that with
-    /// fewer swept values is the earlier one.
+    /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it is a less swept form of
+    /// this row, as for registers (see [`Register::yields_to`]). Values are swept individually, so the form
+    /// with fewer swept values is the earlier one.
     fn yields_to(&self, other: &StagedSiblings<'_>) -> bool {
         let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept();
         self.version < other.version
@@ -93,7 +97,7 @@ impl<'a> From<SiblingCell<'a>> for StagedSiblings<'a> {
 }
 
 impl SiblingState<'_> {
-    /// The context of a client that has seen all this.
+    /// The context of a client that has read this state.
     pub fn seen(&self) -> crate::siblings::VersionVector {
         let mut seen = self.set.seen().clone();
         if let Some(plain) = self.plain {
@@ -109,18 +113,18 @@ impl Record {
         self.sibling_cells().next().is_some()
     }
 
-    /// Whether the record has sibling cells, be they void.
+    /// Whether the record has sibling cells, including superseded ones.
     pub(crate) fn has_sibling_cells(&self) -> bool {
         self.head().first().is_some_and(|flags| flags & SIBLINGS != 0)
     }
 
-    /// The sibling cells that count, by ascending actor.
+    /// The sibling cells on the current base, by ascending actor.
     pub fn sibling_cells(&self) -> impl Iterator<Item = SiblingCell<'_>> {
         let base = self.sibling_base();
         self.all_sibling_cells().filter(move |cell| cell.base == base)
     }
 
-    /// The sibling cells, those on an older base included.
+    /// All sibling cells, including those on an older base.
     pub(super) fn all_sibling_cells(&self) -> impl Iterator<Item = SiblingCell<'_>> {
         let block = self.sibling_block().unwrap_or_default();
         let mut rest = block.get(BLOCK_HEAD_BYTES..).unwrap_or_default();
@@ -131,17 +135,17 @@ impl Record {
         })
     }
 
-    /// How many sibling cells the record keeps.
+    /// Number of sibling cells that the record retains.
     pub(crate) fn kept_sibling_cells(&self) -> usize {
         self.all_sibling_cells().count()
     }
 
-    /// Whether the record keeps the sibling cell of `actor`: whether that is not void beside the others.
+    /// Whether the record retains the sibling cell of `actor`, because the other cells do not supersede it.
     pub(crate) fn keeps_siblings_of(&self, actor: u64) -> bool {
         self.all_sibling_cells().any(|cell| cell.actor == actor)
     }
 
-    /// What the sibling cells say together.
+    /// The join of the sibling cells.
     pub fn sibling_state(&self) -> SiblingState<'_> {
         let base = self.ghost_base().unwrap_or_else(|| self.sibling_base());
         let sets = self.sibling_cells().map(|cell| decoded(&cell));
@@ -149,8 +153,8 @@ impl Record {
         SiblingState { base, set, plain: self.plain_dot(base) }
     }
 
-    /// Every value that a client sees at `now`, the newest first: those written with a context, and the one written
-    /// without if no context has seen it.
+    /// Every value that a client sees at `now`, newest first: those written with a context, and the one
+    /// written without a context unless a context covers it.
     pub fn siblings(&self, now: UnixMillis) -> Vec<LiveSibling<'_>> {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(now));
@@ -172,7 +176,7 @@ impl Record {
         siblings
     }
 
-    /// The newest row that was written without a context, on `base`, unless all there is is a tombstone.
+    /// The dot of the newest row written without a context on `base`; `None` if there is only a tombstone.
     fn plain_dot(&self, base: Version) -> Option<Dot> {
         let register = self.base();
         if register != base {
@@ -185,14 +189,14 @@ impl Record {
         Some(Dot { event, actor: PLAIN })
     }
 
-    /// What siblings of a key that is dead stand on, though it is not forgotten everywhere yet: a version after whatever
-    /// others may still show of it, and the same on all nodes that forget it up to the same horizon.
+    /// The base for new siblings of a dead key that not all replicas have purged yet. It exceeds any version
+    /// that those replicas may still return, and is the same on all nodes with the same GC watermark.
     fn ghost_base(&self) -> Option<Version> {
         let ghost = self.register().filter(|_| self.is_ghost())?;
         Some(Version { hlc: Hlc::from_millis(ghost.expiry?.0.saturating_add(1)), node: 0 })
     }
 
-    /// Whether nothing is left of a key that was written with a context, and everything of it is at or before `horizon`.
+    /// Whether a key with siblings has no live value at the GC watermark `horizon`, and no row above it.
     pub(super) fn siblings_are_dead_at(&self, horizon: Hlc) -> bool {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= horizon.millis());
@@ -208,12 +212,12 @@ impl Record {
             && state.set.siblings().iter().all(|sibling| has_expired(sibling.expiry))
     }
 
-    /// The greatest version that anything of the record stands on.
+    /// The greatest base version in the record.
     pub(super) fn sibling_base(&self) -> Version {
         self.all_sibling_cells().map(|cell| cell.base).fold(self.base(), Version::max)
     }
 
-    /// Whether the record has `cell`, or what makes it void.
+    /// Whether the record contains `cell` or supersedes it.
     pub(super) fn covers_siblings(&self, cell: &SiblingCell<'_>) -> bool {
         let base = self.sibling_base();
         cell.base < base
@@ -223,7 +227,7 @@ impl Record {
             })
     }
 
-    /// Checks what the accessors rely on, as far as it concerns sibling cells.
+    /// Validates everything about the sibling cells that the accessors rely on.
     pub(super) fn check_siblings(&self) -> Result<(), MalformedRecord> {
         let block = self.sibling_block().ok_or(MalformedRecord)?;
         let count = block.get(4..BLOCK_HEAD_BYTES).and_then(|b| b.try_into().ok()).map(u16::from_le_bytes);
@@ -245,7 +249,7 @@ impl Record {
         if rest.is_empty() { Ok(()) } else { Err(MalformedRecord) }
     }
 
-    /// How many bytes the block takes, its head included; `None` if its head is cut off.
+    /// Length of the sibling block, including its header; `None` if the header is truncated.
     pub(super) fn sibling_bytes(&self) -> Option<usize> {
         if !self.has_sibling_cells() {
             return Some(0);
@@ -275,7 +279,7 @@ impl<'a> super::RecordBuilder<'a> {
     }
 }
 
-/// The cells that a record keeps beside `register`.
+/// The cells that a record with `register` retains.
 pub(super) fn settled<'b>(
     register: Option<Register<'_>>,
     staged: &'b [StagedSiblings<'_>],
@@ -295,7 +299,7 @@ pub(super) fn settled<'b>(
         cell.base == base && others.any(|other| dominates(other, cell))
     };
     let mut settled: Vec<SiblingCell<'b>> = cells.iter().filter(|cell| !is_void(cell)).copied().collect();
-    // A bound for what never happens: so many actors that have not seen each other's writes.
+    // A safety limit. This many actors with mutually concurrent writes do not occur in practice.
     settled.truncate(CELLS_MAX);
     settled
 }
@@ -318,14 +322,14 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
     }
 }
 
-/// Whether `cell`, on the same base, is void beside `other`. (A node that lost its disk and with it the mark of its clock
-/// might repeat a version, as another actor.)
+/// Whether `other` supersedes `cell`, which has the same base. (The actor breaks ties: a node that lost its
+/// disk, and with it its persisted clock bound, might reuse a version as a different actor.)
 fn dominates(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
     is_newer && decoded(other).descends(&decoded(cell))
 }
 
-/// The set of a cell. Cells are checked where they come from.
+/// Decodes the set of a cell. Cells are validated on input.
 fn decoded<'a>(cell: &SiblingCell<'a>) -> SiblingSet<'a> {
     SiblingSet::decode(cell.set).unwrap_or_default()
 }
@@ -339,7 +343,7 @@ fn take_cell(bytes: &[u8]) -> Option<(SiblingCell<'_>, &[u8])> {
     Some((SiblingCell { actor, version, base, set }, rest))
 }
 
-/// Sets are bounded far below 4 GiB where they are written.
+/// Writers limit sets to far less than 4 GiB.
 fn put_length(out: &mut Vec<u8>, bytes: usize) {
     out.extend_from_slice(&u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes());
 }

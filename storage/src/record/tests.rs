@@ -1,4 +1,4 @@
-//! What records show, merge and refuse.
+//! Tests of record views, merges and decoding.
 
 use super::*;
 use crate::elements::{Patch, Place};
@@ -70,12 +70,12 @@ fn a_swept_row_is_dead_to_every_reader_and_gives_way_to_its_value() {
         assert_eq!(swept.expiry(UnixMillis(now)), None);
     }
     assert_eq!([whole.merge(&swept), swept.merge(&whole)], [whole.clone(), whole.clone()]);
-    // Nothing is sent for it, either way.
+    // Repair sends nothing in either direction.
     let key = KeyRef::new(0, b"k");
     assert_eq!(whole.rows_missing_in(&swept, key).count() + swept.rows_missing_in(&whole, key).count(), 0);
     let later = Record::of_register(version(6), None, None);
     assert_eq!([whole.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
-    // What was counted on it died with it.
+    // Counters based on the register expired with it.
     let counted = swept.merge(&Record::of_row(&counter(1, 6, version(5), 3)));
     assert_eq!([1_999, 2_000].map(|now| counted.view(UnixMillis(now))), [None, None]);
     assert!(!later.register().unwrap().is_swept());

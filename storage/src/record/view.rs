@@ -1,4 +1,4 @@
-//! What a client sees of a record.
+//! The client-visible value of a record.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crate::elements::{Elements, Kind, Text};
 use crate::row::Form;
 use crate::version::{UnixMillis, Version};
 
-/// What a client sees of a live key.
+/// The client-visible value of a live key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum View<'a> {
     /// A plain string.
@@ -31,7 +31,8 @@ impl<'a> View<'a> {
 }
 
 impl Record {
-    /// What a client sees at `now`: `None` when the key does not exist. Of several siblings the newest.
+    /// The value that a client sees at `now`, or `None` if the key does not exist. With several siblings, the
+    /// newest.
     pub fn view(&self, now: UnixMillis) -> Option<View<'_>> {
         let string = if self.has_sibling_cells() {
             self.siblings(now).first().map(|sibling| sibling.value)
@@ -41,19 +42,20 @@ impl Record {
         string.or_else(|| self.shown_kind(now).map(View::Elements))
     }
 
-    /// Whether the key exists at `now`: whether it has a [view](Record::view), which may take time to put together.
+    /// Whether the key exists at `now`. Equivalent to having a [view](Record::view), which can be slow to
+    /// assemble.
     pub fn is_live(&self, now: UnixMillis) -> bool {
         self.life(Version::ZERO).is_left_at(now)
     }
 
-    /// What kind of collection the key is at `now`; `None` if it is a string, or not there.
+    /// The key's collection type at `now`; `None` if the key is a string or does not exist.
     pub fn kind(&self, now: UnixMillis) -> Option<Kind> {
         // Most keys have no elements.
         self.elements()?;
         if self.string_life(Version::ZERO).is_left_at(now) { None } else { self.shown_kind(now) }
     }
 
-    /// The string of the key at `now`, if it is one that was written without a context and to which nobody has added.
+    /// The key's string at `now`, if it has no siblings, counters or HyperLogLog additions.
     pub fn text(&self, now: UnixMillis) -> Option<Text<'_>> {
         let is_sum = self.has_counters() || self.elements().is_some_and(|own| own.len(Kind::Sketch) > 0);
         if self.has_sibling_cells() || is_sum || !self.has_string() || self.has_expired(now) {
@@ -83,20 +85,20 @@ impl Record {
         }
     }
 
-    /// Whether there is a string, be it expired, beside counters and siblings.
+    /// Whether there is a string, even an expired one, not counting counters and siblings.
     pub(super) fn has_string(&self) -> bool {
         let has_value = self.register().is_some_and(|register| register.value.is_some());
         let Some(elements) = self.elements() else { return has_value };
         has_value && !elements.is_rewritten() || elements.has_string()
     }
 
-    /// When the string expires, as was said last.
+    /// The string's most recently set expiry.
     pub(super) fn string_expiry(&self) -> Option<UnixMillis> {
         let deadline = self.elements().and_then(Elements::deadline);
         deadline.unwrap_or_else(|| self.register().and_then(|register| register.expiry))
     }
 
-    /// Whether what the key had has expired at `now`: nothing is added to that.
+    /// Whether the key's value has expired at `now`. A write must not build on an expired value.
     pub fn has_expired(&self, now: UnixMillis) -> bool {
         match self.elements().and_then(Elements::deadline) {
             Some(at) => at.is_some_and(|at| at <= now),
@@ -104,19 +106,21 @@ impl Record {
         }
     }
 
-    /// Whether the key has ended without a tombstone: it has expired, or its last sibling is gone. Its rows are still there.
+    /// Whether the key still has rows, but ceased to exist without a tombstone: it expired, or its last
+    /// sibling is gone.
     pub fn has_remains(&self, now: UnixMillis) -> bool {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
 
-    /// Whether the value was freed here, though others had prolonged it: they must give it back.
+    /// Whether this replica swept the value although another had extended its expiry. Repair must then
+    /// restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
         let is_prolonged = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
         self.elements().is_some_and(is_prolonged)
             && self.register().is_some_and(|register| register.is_swept())
     }
 
-    /// What the register has, with what there is beside it.
+    /// The register's value, combined with any chunks or HyperLogLog cells.
     fn string(&self) -> Option<&[u8]> {
         let value = self.register().and_then(|register| register.value);
         let Some(Collection { elements, string, .. }) = self.collection().map(Arc::as_ref) else {
@@ -128,28 +132,30 @@ impl Record {
         value.filter(|_| !elements.is_rewritten())
     }
 
-    /// What kind of collection there is behind the strings, if that has not expired.
+    /// The collection's type if it has not expired, regardless of whether a string hides it.
     fn shown_kind(&self, now: UnixMillis) -> Option<Kind> {
         let elements = self.elements().filter(|elements| elements.expiry().is_none_or(|at| at > now))?;
         elements.kind()
     }
 
-    /// The counter cells that make up the number: those on the newest register row (or on its absence, or on its tombstone), unless
-    /// that had expired and the key has [begun anew](crate::Place::REWRITTEN) since.
+    /// The counter cells that contribute to the value: those based on the newest register row (or on its
+    /// absence, or on its tombstone). Excludes cells from before an expired key was
+    /// [recreated](crate::Place::REWRITTEN).
     pub fn counting(&self) -> impl Iterator<Item = CounterCell> + '_ {
         self.counting_above(Version::ZERO)
     }
 
-    /// The same, when all rows at or before `horizon` are gone.
+    /// Like [`Record::counting`], under the flush version `horizon`.
     pub(super) fn counting_above(&self, horizon: Version) -> impl Iterator<Item = CounterCell> + '_ {
         let base = self.base().max(horizon);
         let since = self.elements().and_then(Elements::rewritten_at).map_or(horizon, |at| at.max(horizon));
         self.counters().filter(move |cell| cell.base == base && cell.version > since)
     }
 
-    /// What was written without a context, as far as it has not been replaced.
+    /// The value written without a context, unless it has been replaced.
     ///
-    /// A register that counters stand on is an integer; should it not be one, its bytes win and the counters are void.
+    /// A register that counters are based on is normally an integer. If it is not, its bytes win and the
+    /// counters are ignored.
     pub(super) fn plain_view(&self, now: UnixMillis) -> Option<View<'_>> {
         if self.has_expired(now) {
             return None;
@@ -170,14 +176,14 @@ impl Record {
         }
     }
 
-    /// The form of what [`Record::view`] shows, where that does not tell it itself.
+    /// The form of the value that [`Record::view`] returns, if it cannot be inferred from the value.
     pub fn form(&self, now: UnixMillis) -> Option<Form> {
         let form = self.register()?.form?;
         let is_shown = !self.has_sibling_cells() && matches!(self.view(now), Some(View::Bytes(_)));
         is_shown.then_some(form)
     }
 
-    /// When the key expires, if it is live at `now` and has an expiry. Of several siblings, when the newest does.
+    /// The key's expiry, if it is live at `now` and has one. With several siblings, the expiry of the newest.
     pub fn expiry(&self, now: UnixMillis) -> Option<UnixMillis> {
         if self.kind(now).is_some() {
             return self.elements().and_then(Elements::expiry);

@@ -1,5 +1,5 @@
-//! Sets against causal histories: after any history of writes, deletions and exchanges each replica holds exactly the
-//! causal maxima of what it knows.
+//! Tests sibling sets against causal histories: after any sequence of writes, deletions and merges, each
+//! replica holds exactly the causally maximal writes that it knows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +10,18 @@ use super::*;
 const REPLICAS: usize = 4;
 const CLIENTS: usize = 3;
 
-/// One thing that happens.
+/// One step of a history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// A client reads at a replica.
     Get { client: usize, replica: usize },
-    /// A client writes at a replica, by what it last read, or blindly.
+    /// A client writes at a replica, with the context of its last read or blindly.
     Put { client: usize, replica: usize, is_blind: bool },
-    /// A client deletes at a replica what it last read.
+    /// A client deletes the values of its last read at a replica.
     Delete { client: usize, replica: usize },
-    /// A replica takes in what another one knows.
+    /// A replica merges another replica's state.
     Sync { from: usize, to: usize },
-    /// A replica loses everything and goes on as another actor.
+    /// A replica loses its state and continues as a new actor.
     Lose { replica: usize },
 }
 
@@ -37,7 +37,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A causal history: the writes known, each with those it has replaced. The model that needs no vector.
+/// The reference model, without vectors: a causal history of the known writes, each with the writes that it
+/// replaced.
 #[derive(Clone, Debug, Default)]
 struct History(BTreeMap<u64, BTreeSet<u64>>);
 
@@ -58,13 +59,13 @@ impl History {
     }
 }
 
-/// Replicas and clients, each twice: as sets and as histories.
+/// The state of replicas and clients, both as sibling sets and as causal histories.
 struct World {
     sets: Vec<SiblingSet<'static>>,
     histories: Vec<History>,
     actors: Vec<u64>,
     contexts: Vec<(VersionVector, BTreeSet<u64>)>,
-    /// Deletions are writes of the model that no set holds.
+    /// A deletion is a write in the model, but has no value in any set.
     deletions: BTreeSet<u64>,
     next: u64,
 }
@@ -116,7 +117,7 @@ impl World {
         }
     }
 
-    /// Events jump, as clocks do, and clocks of replicas differ.
+    /// Events have gaps, like timestamps, and the replicas' clocks are skewed.
     fn event(&self, replica: usize, context: &VersionVector) -> u64 {
         let clock = self.next * 3 % 50 + replica as u64 * 7;
         clock.max(1 + self.sets[replica].seen().newest().max(context.newest()))
@@ -179,7 +180,7 @@ proptest! {
         let sets = world.sets.clone();
         for (set, cut) in world.sets.iter_mut().zip(&cuts) {
             for sibling in &mut set.siblings {
-                // Of a write that is there twice both copies expire at the same time.
+                // All copies of a write have the same expiry.
                 let at = expiries[usize::try_from(sibling.dot.event + sibling.dot.actor).unwrap() % expiries.len()];
                 sibling.expiry = (at > 0).then_some(UnixMillis(at));
             }
@@ -197,7 +198,7 @@ proptest! {
                 for c in &world.sets {
                     prop_assert_eq!(joined.join(c), a.join(&b.join(c)));
                 }
-                // A value is gone only where everybody who held it has swept it.
+                // A value is swept in the join only if every set that held it has swept it.
                 for sibling in joined.siblings() {
                     let is_whole = |set: &SiblingSet<'_>| set.find(sibling.dot).is_some_and(|own| !own.is_swept);
                     prop_assert_eq!(sibling.is_swept, !is_whole(a) && !is_whole(b));
@@ -232,7 +233,7 @@ proptest! {
     fn decoding_never_panics_and_has_one_encoding(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
         let mut bytes = bytes;
         if small {
-            // Small numbers are what counts and lengths must be to get anywhere.
+            // Counts and lengths must be small for decoding to get far.
             bytes.iter_mut().for_each(|byte| *byte %= 4);
             bytes.insert(0, 1 + u8::from(bytes.len() % 2 == 0));
         }
@@ -281,7 +282,7 @@ fn the_encoding_is_the_documented_one() {
     expected.extend_from_slice(&[2, 0, 2, 0, 3, 0, 0, 0xc8, 0x01, 0]);
     expected.extend_from_slice(b"ab");
     assert_eq!(swept, expected);
-    // What never expires cannot have been swept, and a set without a swept value has the other format.
+    // A value without an expiry cannot be swept, and a set without swept values must use the other format.
     let head = |format: u8, heads: &[u8]| [&[format][..], &swept[1..18], heads].concat();
     for bytes in [head(2, &[1, 0, 0, 0, 0]), head(2, &[1, 0, 0, 0xc8, 0x01, 1]), head(2, &[0])] {
         assert_eq!(SiblingSet::decode(&bytes), Err(MalformedSiblings), "{bytes:?}");
@@ -289,8 +290,8 @@ fn the_encoding_is_the_documented_one() {
     assert!(SiblingSet::decode(&head(2, &[1, 0, 0, 0xc8, 0x01, 0])).is_ok());
 }
 
-/// The case that plain version vectors get wrong (Preguiça et al. 2010, section 2): two clients write through one actor,
-/// and the second has not seen what the first wrote.
+/// The case that plain version vectors get wrong (Preguiça et al. 2010, section 2): two clients write through
+/// one actor, and the second has not seen the first one's write.
 #[test]
 fn two_clients_of_one_actor_are_concurrent() {
     let mut set = SiblingSet::default();

@@ -1,15 +1,15 @@
-//! The encoded forms of version vectors and sibling sets, in rows, records, messages and contexts.
+//! The encoding of version vectors and sibling sets in rows, records, messages and contexts.
 //!
 //! ```text
 //! vector   count varint | count × { actor u64 | event u64 }                                    by ascending actor
 //! set      format u8 = 1 | vector
-//!          count varint | count × { actor's place in the vector varint | events behind its last varint
+//!          count varint | count × { actor's index in the vector varint | actor's last event - event varint
 //!                                   | expiry ms varint (0: none) | value length varint }       by ascending dot
 //!          values
-//! swept    format u8 = 2 | as above, but for 0 instead of the length of a swept value, which must have an expiry, and
-//!          the length + 1 of any other: a set of which at least one value was swept
+//! swept    format u8 = 2 | a set with at least one swept value. As above, but the length field is 0 for a
+//!          swept value, which must have an expiry, and length + 1 for any other
 //! ```
-//! Integers are little-endian, varints LEB128 in their shortest form. One set has one encoding.
+//! Integers are little-endian, and varints are LEB128 in shortest form. The encoding is canonical.
 
 use crate::varint;
 use crate::version::UnixMillis;
@@ -23,7 +23,8 @@ const FORMAT_SWEPT: u8 = 2;
 const ENTRY_BYTES: usize = 16;
 
 impl VersionVector {
-    /// Appends the encoded form. Actors over [`ACTORS_MAX`] are left out: the vector then claims to have seen less.
+    /// Appends the encoded form. Actors beyond [`ACTORS_MAX`] are omitted, so the vector then covers fewer
+    /// events.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let count = self.0.len().min(ACTORS_MAX);
         varint::put(out, count as u64);
@@ -33,7 +34,8 @@ impl VersionVector {
         }
     }
 
-    /// Reads what [`VersionVector::encode`] wrote off the front of `bytes`; gives what follows, too.
+    /// Decodes the output of [`VersionVector::encode`] from the front of `bytes`. Also returns the remaining
+    /// bytes.
     pub fn decode(bytes: &[u8]) -> Result<(VersionVector, &[u8]), MalformedSiblings> {
         let (count, rest) = take_count(bytes, ACTORS_MAX)?;
         let (entries, rest) = rest.split_at_checked(count * ENTRY_BYTES).ok_or(MalformedSiblings)?;
@@ -48,8 +50,8 @@ impl VersionVector {
 }
 
 impl<'a> SiblingSet<'a> {
-    /// Appends the encoded form. The set must not know more than [`ACTORS_MAX`] actors nor hold more than
-    /// [`SIBLINGS_ENCODED_MAX`] values.
+    /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`SIBLINGS_ENCODED_MAX`]
+    /// values.
     pub fn encode(&self, out: &mut Vec<u8>) {
         debug_assert!(self.seen.len() <= ACTORS_MAX, "who writes folds actors");
         debug_assert!(self.siblings.len() <= SIBLINGS_ENCODED_MAX, "who writes merges siblings");
@@ -69,7 +71,8 @@ impl<'a> SiblingSet<'a> {
         self.siblings.iter().for_each(|sibling| out.extend_from_slice(sibling.value));
     }
 
-    /// Reads what [`SiblingSet::encode`] wrote; `bytes` must hold nothing else. Allocates no more than `bytes` pay for.
+    /// Decodes the output of [`SiblingSet::encode`], with no trailing bytes. Allocations are bounded by the
+    /// input length.
     pub fn decode(bytes: &'a [u8]) -> Result<SiblingSet<'a>, MalformedSiblings> {
         let (&format, rest) = bytes.split_first().ok_or(MalformedSiblings)?;
         if format != FORMAT && format != FORMAT_SWEPT {
@@ -78,7 +81,7 @@ impl<'a> SiblingSet<'a> {
         let may_be_swept = format == FORMAT_SWEPT;
         let (seen, rest) = VersionVector::decode(rest)?;
         let (count, mut rest) = take_count(rest, SIBLINGS_ENCODED_MAX)?;
-        // Each head takes four bytes at least.
+        // Each sibling header takes at least four bytes.
         let mut heads = Vec::with_capacity(count.min(rest.len() / 4));
         for _ in 0..count {
             let head = take_head(&seen, rest, may_be_swept)?;
@@ -97,7 +100,8 @@ impl<'a> SiblingSet<'a> {
     }
 }
 
-/// A sibling that has no value yet, the length of its value, and what follows its head.
+/// Parses a sibling header. Returns the sibling without its value, the value's length, and the remaining
+/// bytes.
 fn take_head<'a>(
     seen: &VersionVector,
     bytes: &'a [u8],

@@ -1,4 +1,4 @@
-//! Checkpoints: a store as it was at one moment, made while it runs and read elsewhere.
+//! Checkpoints: point-in-time snapshots of a running store, which are opened separately for reading.
 
 use std::path::Path;
 
@@ -8,24 +8,26 @@ use crate::key::{KeyRef, Slot};
 use crate::scan::{self, Detail, PREFIX_END, Range, ScanPage};
 use crate::version::Version;
 
-/// Where a page ends.
+/// Page limits.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Store {
-    /// Makes the directory `to`, a store with all that was committed so far. Its tables are hard links. Waits for a flush.
+    /// Creates a store with all earlier commits in the new directory `to`. Its SST files are hard links.
+    /// Waits for a flush.
     pub fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.checkpoint(to)
     }
 }
 
-/// A [checkpoint](Store::checkpoint) that is read. Its files do not change.
+/// A [checkpoint](Store::checkpoint) opened read-only. Its files do not change.
 #[derive(Debug)]
 pub struct Checkpoint(Store);
 
 impl Checkpoint {
-    /// Opens the one in `dir`. It takes little memory and few files: those of all nodes are open at once.
+    /// Opens the checkpoint in `dir`. Uses little memory and few file descriptors, because the checkpoints of
+    /// all nodes are open at once.
     #[cfg(feature = "rocksdb")]
     pub fn open(dir: &Path) -> Result<Checkpoint, StorageError> {
         let options = crate::StoreOptions {
@@ -39,17 +41,18 @@ impl Checkpoint {
         Store::on_engine(Box::new(engine), horizons, &options).map(Checkpoint)
     }
 
-    /// Whether no rows of `slot` were known to be lost.
+    /// Whether `slot` was complete, with no rows known to be lost.
     pub fn is_complete(&self, slot: Slot) -> bool {
         !self.0.incomplete.all().contains(slot)
     }
 
-    /// Up to which version database `db` was flushed.
+    /// The flush version of database `db`.
     pub fn horizon(&self, db: u8) -> Version {
         self.0.horizon(db)
     }
 
-    /// A page of all keys from the position prefix `from` on, as reads would show them. Incomplete slots give what they have.
+    /// A page of all keys from the position prefix `from` on, as reads would return them. Incomplete slots
+    /// return the rows that they have.
     pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
         let range = Range { db: None, from, end: PREFIX_END, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);

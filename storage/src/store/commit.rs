@@ -1,4 +1,4 @@
-//! Commits: rows go to the engine in one batch, then into the row cache.
+//! The commit path: rows are written to the engine in one batch, then applied to the row cache.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -13,14 +13,15 @@ use crate::options::FsyncPolicy;
 use crate::row::{Cell, Row};
 
 impl Store {
-    /// Writes the rows of `batch`, all or none, without reading anything, and clears it.
+    /// Writes the rows of `batch` atomically, without any read, and clears the batch.
     ///
-    /// On return the rows are in the operating system's hands (on stable storage under [`FsyncPolicy::Always`]) and
-    /// every read sees them. Several threads may commit at once.
+    /// On return, the operating system has the rows (they are on stable storage under
+    /// [`FsyncPolicy::Always`]), and every read sees them. Several threads may commit concurrently.
     ///
     /// # Errors
-    /// [`StorageError::Poisoned`] when the write failed, or one before it. Whether the rows are stored is then
-    /// unknown; nothing of them may be acknowledged. [`StorageError::Full`] if there was no room for them: none is stored.
+    /// [`StorageError::Poisoned`] if this write or an earlier one failed. It is then unknown whether the rows
+    /// are stored, and none may be acknowledged. [`StorageError::Full`] if the disk is full; no row is
+    /// stored.
     pub fn commit(&self, batch: &mut Batch) -> Result<(), StorageError> {
         let result = self.write(batch);
         if let Err(StorageError::Full { .. }) = result {
@@ -30,10 +31,10 @@ impl Store {
         result
     }
 
-    /// As [`Store::commit`], for much at once and by a thread that may wait: waits first while much waits to be flushed, so that
-    /// the commits of others need not. One thread at a time should do so.
+    /// Like [`Store::commit`], for bulk writes from a thread that may block. First waits for any flush
+    /// backlog, so that other threads' commits do not stall. Only one thread at a time should call it.
     pub fn commit_patiently(&self, batch: &mut Batch) -> Result<(), StorageError> {
-        // The commit meets the same error, and says so.
+        // The commit will hit the same error and report it.
         let _ = self.engine.make_room();
         self.commit(batch)
     }
@@ -61,9 +62,10 @@ impl Store {
         Ok(())
     }
 
-    /// Others may have what this node could not store of the cells that only it writes. Its next row of such a cell goes on
-    /// from what it holds itself, and would undo the one refused: so that is stored once there is room, before any other. (A
-    /// store that stays shut is opened again by a process that is another actor.)
+    /// Retains the rejected rows of cells that only this node writes. Other replicas may have them. This node
+    /// derives a cell's next row from its local state, so that row would undo the rejected one. The rejected
+    /// row is therefore written first, once space is available. (If writes never resume, the store is
+    /// reopened by a new process, which is a different actor.)
     fn keep_refused(&self, batch: &mut Batch) {
         let (mut refused, own) = (self.refused.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
@@ -87,7 +89,7 @@ impl Store {
         !self.refused.lock().is_empty()
     }
 
-    /// Writes what there was no room for.
+    /// Writes the rows that were rejected by a full disk.
     pub(super) fn write_refused(&self) -> Result<(), StorageError> {
         let mut refused = self.refused.lock();
         self.write(&mut refused)?;
@@ -111,7 +113,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes `batch`, and the clock mark before it if it must be raised.
+    /// Writes `batch`, after raising the clock mark if necessary.
     fn write_marked(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.newest() > self.clock_mark() {
             self.raise_clock_mark(batch.newest())?;
@@ -126,8 +128,8 @@ impl Store {
             self.room.look(self.engine.space(), None);
         }
         let sync = self.fsync == FsyncPolicy::Always;
-        // A sync of the batch is one of all that was written before it. Each part waits for room, so that the commits of others
-        // need not.
+        // Syncing the batch also syncs the parts written before it. Each part waits for the flush backlog, so
+        // that other threads' commits do not stall.
         let mut written = batch.parts().try_for_each(|part| {
             self.engine.make_room()?;
             self.engine.write(&part, false)?;
@@ -146,7 +148,7 @@ impl Store {
         Ok(())
     }
 
-    /// Takes the rows of `batch`, which are written, into the row cache and the census.
+    /// Applies the written rows of `batch` to the row cache and the key counts.
     fn finish(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
         let counted = self.counted();
@@ -167,8 +169,8 @@ impl Store {
                 changes.extend(change.map(|change| (key.slot(), key.db, change)));
             }
         }
-        // Who asks now whether a change has not seen these rows sees every change that has not: see `Latest::begin_change`. And who has
-        // asked for changes is told, or sees the rows.
+        // After this fence, a caller that checks for RMWs sees every RMW that missed these rows (see
+        // `Latest::begin_change`). Likewise, a poller of the change log is either notified or sees the rows.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
@@ -179,16 +181,16 @@ impl Store {
     }
 }
 
-/// A row that was staged.
+/// A decoded staged row.
 struct Parsed<'a> {
     /// Only the prefix of its position is known.
     key: KeyRef<'a>,
     row: Row<'a>,
-    /// Its value is in rows of their own.
+    /// Whether the value is stored separately, in parts.
     is_in_parts: bool,
 }
 
-/// Always `Some`: the batch has encoded it itself.
+/// Always `Some`, because the batch encoded the row itself.
 fn parse<'a>(staged: &StagedRow<'a>) -> Option<Parsed<'a>> {
     let (parts, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
     let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);

@@ -1,5 +1,5 @@
-//! The store's part of the census: counting slots anew. Whoever does so passes every key of them, so that after a start this
-//! also teaches the row cache which keys there are.
+//! Recounts of the key counts. A recount scans every key of a slot, so after a restart it also fills the row
+//! cache's Bloom filter.
 
 use std::sync::atomic::Ordering;
 
@@ -15,17 +15,17 @@ use crate::slots::{SlotRun, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::UnixMillis;
 
-/// Whoever asks for a count waits until so many keys were counted that never were before; the rest is taken to be alike.
+/// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The rest is extrapolated.
 const UNCOUNTED_KEYS_MAX: usize = 1 << 20;
-/// And until so many were counted anew whose number is in doubt: less than a millisecond's work. If there are more, a guess must
-/// do until [`Store::settle_counts`] has come to them.
+/// Maximum number of keys in inexact slots that it recounts: less than a millisecond of work. Other slots
+/// keep their estimates until [`Store::settle_counts`] reaches them.
 const DOUBTFUL_KEYS_MAX: usize = 1_024;
-/// To begin a walk costs as much as so many keys.
+/// The cost of starting a walk, in keys scanned.
 const KEYS_A_WALK: usize = 64;
 
 impl Store {
-    /// How many keys live in `slots` at `now`, by database number; further databases have none. Exact if nothing has been
-    /// written for some moments. After a start it may take until the keys were counted once: for a thread that may block.
+    /// The live keys of `slots` at `now`, by database number; databases past the end have none. Exact once
+    /// writes have paused briefly. May block: after a restart, it may first have to scan the keys.
     pub fn count_keys(&self, slots: &SlotSet, now: UnixMillis) -> Result<Vec<KeyCount>, StorageError> {
         let (uncounted, doubtful) = self.census.in_doubt(slots, now);
         self.count_anew(&uncounted, now, UNCOUNTED_KEYS_MAX, true)?;
@@ -34,37 +34,37 @@ impl Store {
         Ok(self.census.count(slots, now))
     }
 
-    /// Counts about `keys_max` keys anew of what is in doubt at `now`. Answers whether something still is. Once every key was passed,
-    /// the row cache tells which keys are not there. For a thread that may block; to be called after a start until nothing is
-    /// left, and now and then.
+    /// Recounts about `keys_max` keys of the slots that are in doubt at `now`. Returns whether more remain.
+    /// Once every key has been scanned, the row cache's Bloom filter can identify absent keys. May block.
+    /// Call it after startup until nothing remains, and periodically afterwards.
     ///
-    /// If there are more keys than the row cache can know (one for every 16 bytes of it), those that were never counted are when
-    /// somebody [asks](Store::count_keys): that may mean reading everything.
+    /// If the store has more keys than the filter can hold (one per 16 bytes of row cache), uncounted slots
+    /// are counted only [on demand](Store::count_keys), which may scan all data.
     ///
     /// # Errors
-    /// [`StorageError::Failed`] or [`StorageError::Damaged`] from the engine; the next step tries again.
+    /// [`StorageError::Failed`] or [`StorageError::Damaged`] from the engine; the next call retries.
     pub fn settle_counts(&self, now: UnixMillis, keys_max: usize) -> Result<bool, StorageError> {
         self.count_anew(&self.to_settle(now), now, keys_max, true)?;
         Ok(!self.to_settle(now).is_empty())
     }
 
-    /// What is worth counting though nobody has asked.
+    /// The slots worth recounting in the background.
     fn to_settle(&self, now: UnixMillis) -> SlotSet {
         let (uncounted, doubtful) = self.census.in_doubt(&SlotSet::all(), now);
         if self.is_learning() { uncounted } else { doubtful }
     }
 
-    /// How many rows were committed since the start.
+    /// Number of rows committed since startup.
     pub fn rows_committed(&self) -> u64 {
         self.rows_committed.load(Ordering::Relaxed)
     }
 
-    /// Whether the row cache tells which keys are not there.
+    /// Whether the row cache's Bloom filter is complete, so that it can identify absent keys.
     pub fn knows_all_keys(&self) -> bool {
         self.cache.are_all_learnt()
     }
 
-    /// Whether there is no row at all.
+    /// Whether the engine has no rows.
     pub(super) fn is_empty(&self) -> Result<bool, StorageError> {
         let mut is_empty = true;
         self.engine.walk_range(Family::Rows, &[], None, &mut |_, _| {
@@ -74,7 +74,8 @@ impl Store {
         Ok(is_empty)
     }
 
-    /// Rows may turn up that were not there: what was counted and learnt no longer holds. Nothing is counted meanwhile.
+    /// Invalidates the key counts and the Bloom filter, because new rows may appear without a commit. No
+    /// recount may be running.
     pub(super) fn forget_keys(&self) {
         self.cache.set_all_learnt(false);
         self.keys_learnt.store(0, Ordering::Relaxed);
@@ -85,8 +86,8 @@ impl Store {
         !self.knows_all_keys() && self.keys_learnt.load(Ordering::Relaxed) < self.cache.learnt_max()
     }
 
-    /// Counts the keys of `slots`, one after the other until about `keys_max` were passed. In vain if the caller is not `patient`
-    /// and trees are being hashed.
+    /// Recounts `slots` in order until about `keys_max` keys were scanned. Unless `patient` is set, the
+    /// result is discarded if Merkle trees are being hashed.
     fn count_anew(
         &self,
         slots: &SlotSet,
@@ -112,7 +113,7 @@ impl Store {
             begun.end_before(walk.end);
             counted.push((begun, walk.tallies));
         }
-        // Commits that were seen, and had not told the census of it, have done so now.
+        // Wait until every commit that the scan may have seen has updated the key counts.
         if !self.tree.await_commits(patient) {
             return Ok(());
         }
@@ -127,7 +128,7 @@ impl Store {
         Ok(())
     }
 
-    /// Passes the keys of neighbouring slots, at least of the first one, until there are enough.
+    /// Scans the slots of `run` until the key limit is reached. Always completes the first slot.
     fn walk(&self, run: SlotRun, counted: &Counted, walk: &mut Walk) -> Result<(), StorageError> {
         let PrefixRange { from, end } = run.prefixes();
         let range = Range { db: None, from, end, detail: Detail::Life(counted) };
@@ -151,16 +152,16 @@ impl Store {
     }
 }
 
-/// How far a count has come.
+/// The progress of a recount.
 #[derive(Default)]
 struct Walk {
     now: UnixMillis,
     is_learning: bool,
     keys_left: usize,
     passed: usize,
-    /// Of the key passed last.
+    /// The slot of the last key scanned.
     slot: Slot,
-    /// Where it has ended before the end.
+    /// The slot at which the scan stopped early, if it did.
     end: Option<Slot>,
     tallies: Tallies,
 }

@@ -1,4 +1,4 @@
-//! The store's small documents: those of its users, by name, and its clock mark.
+//! Small metadata records: the callers' records, by name, and the store's clock mark.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -12,19 +12,20 @@ use crate::options::FsyncPolicy;
 use crate::version::Hlc;
 
 pub(super) const META_CLOCK_MARK: &str = "storage.clock_mark";
-/// Documents of the store's users carry this, so that they cannot meet the store's own.
+/// Prefix of the callers' record names, so that they cannot collide with the store's own.
 const META_USER_PREFIX: &str = "user.";
-/// Behind all names of that prefix.
+/// Sorts after all names with that prefix.
 const META_USER_END: &str = "user/";
 
-/// The document that tells whether there is room for one.
+/// The record that is written to probe for free space.
 const PROBE: &str = "room";
 
-/// How far the clock mark is put ahead of the rows that push it: once in so many milliseconds a commit moves it.
+/// How far the clock mark is set ahead of the row that raises it. Commits therefore move it once per this
+/// interval.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
 impl Store {
-    /// The document `name`, if it was ever put.
+    /// Returns the metadata record `name`, if it exists.
     pub fn meta_get(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         if let Some(bytes) = self.unwritten.lock().get(name) {
             return Ok(Some(bytes.clone()));
@@ -32,9 +33,11 @@ impl Store {
         self.engine.get(Family::Meta, [META_USER_PREFIX, name].concat().as_bytes())
     }
 
-    /// Puts the document `name`, on stable storage before it returns. For small things: identity, topology, clock.
+    /// Writes the metadata record `name` and syncs it. For small data, such as the node's identity, topology
+    /// and clock.
     ///
-    /// Where the disk has no room even for that it is kept in memory until there is, so that a node can start and be read.
+    /// If the disk is too full even for that, the record is kept in memory until space is available, so that
+    /// the node can start and serve reads.
     pub fn meta_put(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         let mut unwritten = self.unwritten.lock();
         unwritten.insert(name.into(), bytes.into());
@@ -49,15 +52,15 @@ impl Store {
         Ok(())
     }
 
-    /// As [`Store::meta_put`], but only on stable storage: where there is no room for it, it is not done.
+    /// Like [`Store::meta_put`], but fails instead of keeping the record in memory.
     ///
     /// # Errors
-    /// [`StorageError::Full`] if there is none.
+    /// [`StorageError::Full`] if the disk is full.
     pub fn meta_put_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         self.write_documents(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
     }
 
-    /// Puts the documents `kept`, and forgets all others that were ever put, in one step and on stable storage before it returns.
+    /// Atomically replaces all the callers' metadata records with `kept`, and syncs.
     pub fn meta_keep(&self, kept: &[(&str, &[u8])]) -> Result<(), StorageError> {
         let mut batch = Batch::default();
         let (first, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));
@@ -81,27 +84,29 @@ impl Store {
         self.sync()
     }
 
-    /// Hands documents to the operating system. [`Store::sync`] makes them durable: a step of its own, for which no commit
-    /// waits, neither for a lock of the caller's nor within the engine.
+    /// Writes metadata records without syncing. [`Store::sync`] makes them durable in a separate step, so
+    /// that no commit waits for the sync, either on a lock of the caller's or inside the engine.
     pub(super) fn write_document(&self, batch: &mut Batch) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.write(batch.encoded(), false).map_err(|error| self.fail(&error))
     }
 
-    /// There is room again: writes the documents that there was none for. An error says that the engine does not know yet.
+    /// Resumes writes once space is available, and writes the pending metadata records. An error means that
+    /// the engine still cannot write.
     pub(super) fn write_again(&self) -> Result<(), StorageError> {
         self.engine.make_writable()?;
         self.write_refused()?;
         let mut unwritten = self.unwritten.lock();
-        // At least something, to see.
+        // Write at least one record, as a probe.
         unwritten.entry(PROBE.into()).or_default();
         self.write_documents(&unwritten)?;
         unwritten.clear();
         Ok(())
     }
 
-    /// Sees to it that the clock mark is not behind `hlc`, as durably as a commit makes a row: for what this node has
-    /// stamped and others store. Writes only if it is behind, so a few times a second at most.
+    /// Raises the clock mark to at least `hlc`, as durably as a commit. For timestamps that this node assigns
+    /// to rows stored elsewhere. Writes only if the mark is behind, which happens at most a few times per
+    /// second.
     pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
         if hlc <= self.clock_mark() {
             return Ok(());
@@ -110,14 +115,15 @@ impl Store {
         if self.fsync == FsyncPolicy::Always { self.sync() } else { Ok(()) }
     }
 
-    /// A clock value that no row in the store exceeds, less than half a second ahead of the newest. A node that stamps only
-    /// later ones never repeats a version, whatever its wall clock does.
+    /// The clock mark: a persisted upper bound on all row timestamps, less than half a second ahead of the
+    /// newest. A node that assigns only later timestamps never repeats a version, regardless of its wall
+    /// clock.
     pub fn clock_mark(&self) -> Hlc {
         Hlc(self.clock_mark.load(Ordering::Acquire))
     }
 
-    /// Puts the clock mark ahead of `hlc`, unless it is. What is written after that is behind it in the log, so that no crash
-    /// keeps a row without the mark that covers it.
+    /// Moves the clock mark ahead of `hlc` if it is behind. Later writes follow it in the log, so no row can
+    /// survive a crash without the mark that covers it.
     pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _exclusive = self.documents.lock();
         if hlc <= self.clock_mark() {

@@ -1,4 +1,4 @@
-//! The on-disk format: which one a directory has, and whether this program may open it.
+//! The on-disk format version, and the check that this program can open a directory.
 
 use crate::batch::Batch;
 use crate::engine::Engine;
@@ -11,7 +11,7 @@ pub const FORMAT: u32 = 4;
 
 const META_FORMAT: &str = "storage.format";
 
-/// Refuses an engine that holds another format; marks a new one with ours.
+/// Rejects an engine that has another format, and records the current format in a new one.
 pub(super) fn check(engine: &dyn Engine) -> Result<(), StorageError> {
     let found = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
     let mut batch = Batch::default();

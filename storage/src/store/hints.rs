@@ -1,5 +1,5 @@
-//! The store's part of hinted handoff: keeping hints, paging through them, removing them, and forgetting the rows that
-//! were kept for others.
+//! The store's part of hinted handoff: storing, listing and removing hints, and deleting fallback rows after
+//! handoff.
 
 use super::Store;
 use crate::batch::Batch;
@@ -16,21 +16,21 @@ use crate::row::Row;
 use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
-/// How often forgetting looks for a moment without commits of its key's slot of the cache.
+/// Number of times [`Store::forget`] tries to find the key's cache group without a commit in flight.
 pub(super) const QUIET_TRIES_MAX: usize = 10_000;
-/// The same of purging and sweeping, which leave a key to their next pass.
+/// The same limit for tombstone GC and the expiry sweeper, which leave a busy key to their next pass.
 pub(super) const PASS_TRIES_MAX: usize = 200;
 
 impl Store {
-    /// Adds a hint to `batch`: node `target` misses the row of `key` of version `missed`. If the hints take as much as
-    /// they may, or `target` is [closed](Store::close_hints), counts it as dropped and marks the slot instead. Answers
-    /// whether the hint is kept. Reads nothing.
+    /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed`. If hints have
+    /// reached their size limit, or `target` is [closed](Store::close_hints), counts the hint as dropped and
+    /// marks the slot for repair instead. Returns whether the hint was added. Does not read.
     pub fn hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         self.hints.stage(batch, target, key, missed)
     }
 
-    /// Up to `limit` hints of `target` behind `after` (from the first on, if that is `None`), in order of position. May
-    /// touch the disk.
+    /// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
+    /// `None`. May block on disk I/O.
     pub fn hints_page(
         &self,
         target: u64,
@@ -40,8 +40,8 @@ impl Store {
         hints::page(self.engine.as_ref(), target, after, limit)
     }
 
-    /// Removes those of `replayed` that are still what they were: one that was kept anew meanwhile stays. Answers how
-    /// many went. May touch the disk.
+    /// Removes the hints in `replayed`, except those that were rewritten in the meantime. Returns the number
+    /// removed. May block on disk I/O.
     pub fn drop_hints(&self, target: u64, replayed: &[Hint]) -> Result<usize, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -68,8 +68,9 @@ impl Store {
         })
     }
 
-    /// Looks at the next `limit` hints of a pass over all and removes those of rows older than `before`, and those for nodes that
-    /// are gone, marking their slots in the same batch. `None` when the pass is complete: begin the next one with [`ExpiryPass::default`].
+    /// Examines the next `limit` hints of a pass. Removes those for rows older than `before` and those for
+    /// departed nodes, and marks their slots for repair in the same batch. Returns `None` when the pass is
+    /// complete; begin the next one with [`ExpiryPass::default`].
     pub fn expire_hints(
         &self,
         mut pass: ExpiryPass,
@@ -104,38 +105,40 @@ impl Store {
         Ok((!is_last).then_some(pass))
     }
 
-    /// From now on no hint is kept for `target` (or is again): it is down for longer than hints are good for.
+    /// Stops or resumes storing hints for `target`. Hints stop when the node has been down for longer than
+    /// they are retained.
     pub fn close_hints(&self, target: u64, is_closed: bool) {
         self.hints.set_closed(target, is_closed);
     }
 
-    /// How many bytes hints may take, about, from now on.
+    /// Sets the approximate limit on the total size of hints.
     pub fn set_hint_bytes_max(&self, bytes_max: u64) {
         self.hints.set_bytes_max(bytes_max);
     }
 
-    /// `target`, for which there is a hint of `key`, misses nothing of it that is older, as far as this node knows. 0 if it may miss anything.
+    /// The oldest timestamp of `key` that the hinted `target` missed, as far as this node knows; 0 if it may
+    /// have missed any write.
     pub fn first_missed(&self, target: u64, key: KeyRef<'_>) -> Hlc {
         self.hints.first_missed(target, key.hash64())
     }
 
-    /// The nodes that there are hints for, by id.
+    /// Statistics for each node that has hints, ordered by node ID.
     pub fn hint_stats(&self) -> Vec<HintStats> {
         self.hints.stats()
     }
 
-    /// What has become of hints.
+    /// The hint counters.
     pub fn hint_counts(&self) -> HintCounts {
         self.hints.counts()
     }
 
-    /// The slots of which some node may miss rows that no hint names, ascending, each with the clock of the newest such
-    /// row: for repair.
+    /// The slots marked for repair, ascending: some node may have missed rows that no hint identifies. Each
+    /// comes with the timestamp of the newest such row.
     pub fn marked_slots(&self) -> Result<Vec<(Slot, Hlc)>, StorageError> {
         hints::marks(self.engine.as_ref())
     }
 
-    /// Marks slots: some node misses rows of them up to these clocks, as another node knows.
+    /// Marks slots for repair on behalf of another node: some node missed rows up to the given timestamps.
     pub fn mark_slots(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
@@ -146,8 +149,9 @@ impl Store {
         Ok(())
     }
 
-    /// Removes marks, as they were listed, after their slots were exchanged; one that was set anew meanwhile, by a
-    /// commit that is done, stays. Whatever was lost of these slots has come back: they can be read again.
+    /// Removes the repair marks that [`Store::marked_slots`] returned, after anti-entropy has covered their
+    /// slots. A mark that a completed commit has set again in the meantime stays. Any lost rows of the
+    /// cleared slots have been restored, so they serve reads again.
     pub fn clear_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -176,12 +180,11 @@ impl Store {
         })
     }
 
-    /// Removes the rows of `key` that `record` covers (those in it and the older ones of its cells), with their entries
-    /// in the expiry index. Rows that are newer than `record` stay. Nothing is done while there is still a hint of the
-    /// key, or in the rare case that commits leave no moment for it. Answers whether rows were removed. May touch the
-    /// disk.
+    /// Deletes fallback rows after handoff: removes the rows of `key` that `record` covers (its rows, and
+    /// older rows of the same cells), with their expiry index entries. Newer rows stay.
     ///
-    /// For rows that this node has kept for others, once these have them.
+    /// Does nothing while the key still has a hint, or in the rare case that its cache group always has a
+    /// commit in flight. Returns whether rows were removed. May block on disk I/O.
     pub fn forget(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         self.check_poison()?;
         let find = |batch: &mut Batch| {
@@ -200,8 +203,9 @@ impl Store {
         Ok(is_gone == Some(true))
     }
 
-    /// Has `write` delete the rows of `key` that `find` puts into a batch, whatever time that takes. `None`, and nothing is
-    /// done, while there is a hint of the key or commits leave no moment for it; else whether there were any.
+    /// Calls `find`, which may be slow, to collect deletions of rows of `key` in a batch, and `write` to
+    /// write it. Returns whether there were any. Returns `None`, and does nothing, if the key has a hint or
+    /// its cache group always has a commit in flight.
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
@@ -228,8 +232,8 @@ impl Store {
         result
     }
 
-    /// Waits, for a bounded time, until no commit of the key's neighbours in the cache is under way. `true`: the key is
-    /// begun.
+    /// Spins up to `tries` times until the key's cache group has no commit in flight. Returns `true` if an
+    /// exclusive operation on the key has begun.
     pub(super) fn begin_alone(&self, hash: u64, tries: usize) -> bool {
         (0..tries).any(|_| {
             let is_begun = self.cache.begin_alone(hash);
@@ -240,7 +244,7 @@ impl Store {
         })
     }
 
-    /// Writes deletions. They need not be durable: what they removed may come back and is then removed again.
+    /// Writes deletions without syncing. If a crash restores the entries, they are removed again.
     pub(super) fn write_removal(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.is_empty() {
             return Ok(());
@@ -249,8 +253,8 @@ impl Store {
     }
 }
 
-/// Adds the deletion of every row of `key` that `is_doomed`, and of its entry in the expiry index, to `batch`. Answers how
-/// many rows these are.
+/// Adds to `batch` the deletion of every row of `key` that satisfies `is_doomed`, and of its expiry index
+/// entry. Returns the number of rows.
 pub(super) fn delete_rows(
     engine: &dyn Engine,
     key: KeyRef<'_>,

@@ -1,4 +1,4 @@
-//! Large collections: loading one into the row cache, and comparing one that stays on disk.
+//! Large collections: loading one into the row cache, and anti-entropy for one that stays on disk.
 
 use std::cell::RefCell;
 use std::iter;
@@ -18,38 +18,41 @@ use crate::scan::{self, Detail, Range};
 use crate::tree::PrefixRange;
 use crate::version::Version;
 
-/// So many keys with large collections are remembered.
+/// Maximum number of keys that are remembered as large collections.
 const LARGE_KEYS_MAX: usize = 10_000;
 
-/// Some elements of a key, with all that concerns the key as a whole.
+/// A page of a key's elements, together with the key's collection-wide rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElementsPage {
     pub record: Record,
-    /// Where the next page begins; `None` if this is the last.
+    /// The element ID at which the next page begins; `None` on the last page.
     pub next: Option<Place>,
 }
 
 impl Store {
-    /// Has the collection of `key` in memory from now on, unless there is no room for it, or another one is being loaded. May take seconds.
+    /// Loads the collection `key` into the row cache, unless it does not fit or another load is in progress.
+    /// May take seconds.
     pub fn warm(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
         self.loading.try_lock().map_or(Ok(()), |loading| self.load_if_it_fits(key, &loading).map(drop))
     }
 
-    /// Whether `key` can be read as a whole within the memory of the row cache. To find out it may be loaded, which may take seconds.
+    /// Whether all of `key` fits in the row cache's memory budget. May load the key to find out, which can
+    /// take seconds.
     pub fn fits_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
         Ok(self.read_ready(key, false)?.is_some() || self.load_if_it_fits(key, &self.loading.lock())?)
     }
 
     fn load_if_it_fits(&self, key: KeyRef<'_>, loading: &MutexGuard<'_, ()>) -> Result<bool, StorageError> {
         let too_large = self.large.lock().get(&key.hash64()).copied().flatten();
-        // What was deleted since is another collection.
+        // If the key was deleted since, this is a different collection.
         if too_large.is_some() && too_large == Some(self.open_large(key)?.base()) {
             return Ok(false);
         }
         Ok(self.load(key, loading, self.cache.loaded_bytes_max())?.is_some())
     }
 
-    /// Loads a large collection; `None` if it takes more than `bytes_max`. One at a time: it may take much memory.
+    /// Loads a large collection; `None` if it exceeds `bytes_max`. Only one load runs at a time, to limit
+    /// memory use.
     pub(super) fn load(
         &self,
         key: KeyRef<'_>,
@@ -57,7 +60,7 @@ impl Store {
         bytes_max: usize,
     ) -> Result<Option<Record>, StorageError> {
         if let Lookup::Hit(_) = self.cache.get(key) {
-            // Somebody else was faster.
+            // Another thread loaded it first.
             return self.read_tier(key, Tier::Disk, Strings::All);
         }
         self.cache.begin_loading(key);
@@ -67,7 +70,7 @@ impl Store {
             return found;
         };
         let record = self.cache.end_loading(key, record);
-        // If it is not kept it may be small by then.
+        // If the entry is evicted, the collection may be small by the next read.
         self.large.lock().remove(&key.hash64());
         Ok(Some(self.shown(key, record)))
     }
@@ -98,7 +101,8 @@ impl Store {
         Large::open(self.engine.as_ref(), key, self.horizons.of(key.db))
     }
 
-    /// Database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has rows. May touch the disk.
+    /// Database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has rows.
+    /// May block on disk I/O.
     pub fn name_of(&self, range: PrefixRange, hash: u64) -> Result<Option<(u8, Vec<u8>)>, StorageError> {
         let name = RefCell::new(None);
         let look = |db, key: &[u8]| {
@@ -112,7 +116,8 @@ impl Store {
         Ok(name.into_inner())
     }
 
-    /// What another replica has to know of the elements of `key` to tell which differ. Reads all of them, in bounded memory.
+    /// The bucket digests of the elements of `key`, from which another replica can tell which differ. Reads
+    /// all elements, in bounded memory.
     pub fn outline(&self, key: KeyRef<'_>) -> Result<Outline, StorageError> {
         let (_whole, mut outline) = (self.replacing.read(), Outlining::new());
         self.open_large(key)?.pass(Strings::None, Place::FIRST, |place, version, content| {
@@ -122,8 +127,9 @@ impl Store {
         Ok(outline.finish())
     }
 
-    /// The elements of `key` in the buckets that are `unlike`, from the place `from` on, until they take `bytes_max` of memory. There is always
-    /// progress. The chunks of a string stay together. May touch the disk.
+    /// The elements of `key` in the differing buckets `unlike`, from ID `from` on, up to about `bytes_max`
+    /// bytes of memory. Always makes progress. The chunks of a string stay on one page. May block on disk
+    /// I/O.
     pub fn elements_page(
         &self,
         key: KeyRef<'_>,
@@ -144,7 +150,7 @@ impl Store {
             bytes += weight(content);
             Choice::Keep
         })?;
-        // What is purged is not handed on. A page cannot tell whether all of its key is dead.
+        // Do not send a dead key. One page cannot tell whether the whole key is dead, so check its summary.
         let (record, hidden) = (found.into_record(), self.purge.of(key.slot()).hidden);
         if record.is_dead_at(hidden) && large.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.without_dead(hidden), next: None });
@@ -153,7 +159,7 @@ impl Store {
     }
 }
 
-/// What the row of an element takes in memory, about.
+/// Approximate memory size of an element row.
 fn weight(content: Option<&[u8]>) -> usize {
     content.map_or(ELEMENT_BYTES / 2, |content| ELEMENT_BYTES + content.len())
 }

@@ -1,4 +1,5 @@
-//! The store's part of mending, and of slots it may lack rows of: neither is read nor counted until it has come back.
+//! The store's part of salvage, and incomplete slots, which serve no reads or key counts until anti-entropy
+//! has restored them.
 
 use super::Store;
 use crate::batch::Batch;
@@ -15,25 +16,27 @@ use crate::stats::DamageStats;
 use crate::version::Hlc;
 
 impl Store {
-    /// What is known of damage on disk.
+    /// Statistics on detected corruption.
     pub fn damage(&self) -> DamageStats {
         DamageStats { incomplete_slots: self.incomplete.all().len() as u64, ..self.engine.damage() }
     }
 
-    /// Whether `slot` is complete: nothing that this node has acknowledged of it may have been lost. See [`Store::distrust`].
+    /// Whether `slot` is complete: this node has not lost any row of it that it acknowledged. See
+    /// [`Store::distrust`].
     pub fn is_complete(&self, slot: Slot) -> bool {
         self.incomplete.check(std::iter::once(slot)).is_ok()
     }
 
-    /// Replaces the store's files, in which [damage](Store::damage) was met, by a copy of all that can be read. It is read and
-    /// written meanwhile, but for a last moment about as long as it takes to open it. Answers the slots that have lost rows.
+    /// Salvages a [corrupt](Store::damage) store by replacing its files with a copy of all readable data.
+    /// Reads and writes continue, except for a final pause about as long as opening the store. Returns the
+    /// slots that lost rows. Blocks the calling thread.
     ///
-    /// If the node `has_replicas` of what it holds, reads of these slots fail from then on, as after [`Store::distrust`]. Else what
-    /// is lost stays lost, and older rows may show in its place. For a thread that may block.
+    /// If the node `has_replicas` of its data, reads of those slots then fail, as after [`Store::distrust`].
+    /// Otherwise the loss is permanent, and older versions may reappear.
     ///
     /// # Errors
-    /// [`StorageError::Full`] without room for a second copy of all rows, [`StorageError::Damaged`] if documents or hints cannot be
-    /// read, and whatever the disk says. The store then stays as it is.
+    /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Damaged`]
+    /// if metadata records or hints are unreadable, and any I/O error. The store is then unchanged.
     pub fn mend(&self, has_replicas: bool) -> Result<SlotSet, StorageError> {
         self.check_poison()?;
         let mut lost = SlotSet::default();
@@ -43,28 +46,30 @@ impl Store {
                 .for_each(|run| lost.add(&SlotSet::of(&[run])));
             let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
             let _alone = self.replacing.write();
-            // Rows that others had replaced may turn up.
+            // Superseded rows may reappear.
             self.forget_keys();
             self.make_incomplete(&incomplete, &SlotSet::all(), replace)
         })?;
         Ok(lost)
     }
 
-    /// Makes slots incomplete, durably: rows of them may be missing, so that reads fail there until other replicas have brought
-    /// what they hold. They are [marked](Store::marked_slots) for that: with its mark a slot [is complete](Store::clear_marks).
+    /// Durably declares `slots` incomplete: they may lack rows, so their reads fail until anti-entropy has
+    /// restored them from the other replicas. The slots are [marked for repair](Store::marked_slots), and
+    /// become complete when the marks are [cleared](Store::clear_marks).
     pub fn distrust(&self, slots: &SlotSet) -> Result<(), StorageError> {
         self.make_incomplete(slots, slots, |batch| self.write_document(batch))?;
         self.sync()
     }
 
-    /// Has `write` store that `slots` are incomplete, and that the trees of those that are `stale` are to be hashed anew.
+    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of `stale` must be
+    /// rehashed.
     fn make_incomplete(
         &self,
         slots: &SlotSet,
         stale: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // Whoever clears marks has listed them before.
+        // Exclude `clear_marks`, whose caller listed the marks earlier.
         let _removal = self.hints.begin_removal();
         let present = self.incomplete.all();
         let mut incomplete = SlotSet::clone(&present);
@@ -74,19 +79,20 @@ impl Store {
         for slot in slots.iter() {
             let present = self.engine.get(Family::Meta, hints::mark_name(slot).as_bytes())?;
             let clock = self.clock_mark();
-            // A mark that is as it was listed is cleared after an exchange; this one waits for another.
+            // A mark that is unchanged since it was listed is cleared after the anti-entropy session. Change
+            // it, to require another session.
             let is_taken = present.as_deref() == Some(&clock.0.to_be_bytes()[..]);
             batch.mark(slot, if is_taken { Hlc(clock.0 + 1) } else { clock });
         }
         self.tree.make_stale(&stale.iter().collect::<Vec<_>>(), batch, |batch| {
-            // Before rows go missing.
+            // Must happen before any row disappears.
             self.incomplete.store(incomplete);
             write(batch).inspect_err(|_| self.incomplete.store(SlotSet::clone(&present)))
         })
     }
 
-    /// The record of `key` as far as it is here, also if rows may be missing: for repair, which brings them. May touch the
-    /// disk. `None` as of [`Store::read_ready`].
+    /// The local record of `key`, even if its slot is incomplete. For repair, which restores the missing
+    /// rows. May block on disk I/O. Returns `None` in the same case as [`Store::read_ready`].
     pub fn read_held(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         if self.is_complete(key.slot()) {
             return self.read_ready(key, true);
@@ -139,7 +145,8 @@ mod tests {
         assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
         assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
         let marks = store.marked_slots().unwrap();
-        // Distrusted once more before the marks are cleared: what was listed before is not good enough.
+        // The slot is declared incomplete again before its marks are cleared, so the earlier listing must not
+        // clear them.
         store.distrust(&slots).unwrap();
         store.clear_marks(&marks).unwrap();
         assert!(store.read(a).is_err());

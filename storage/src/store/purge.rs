@@ -1,4 +1,4 @@
-//! The store's part of purging: horizons, hiding what is dead, and removing it.
+//! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing their rows.
 
 use super::Store;
 use super::hints::{PASS_TRIES_MAX, delete_rows};
@@ -14,37 +14,38 @@ use crate::scan::{self, Detail, Range};
 use crate::tree::PrefixRange;
 use crate::version::{Hlc, Version};
 
-/// So many void rows of one key are removed at a time.
+/// Maximum number of superseded rows of one key that one batch removes.
 const PORTION_ROWS: usize = if cfg!(test) { 4 } else { 1 << 20 };
 
-/// What a step of purging came to.
+/// The result of one step of tombstone GC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeStep {
-    /// Keys passed.
+    /// Number of keys scanned.
     pub looked_at: usize,
     pub keys: usize,
-    /// Rows removed, void counter and sibling cells of live keys included.
+    /// Number of rows removed, including superseded counter and sibling cells of live keys.
     pub rows: usize,
-    /// Keys left alone, since they were being written or have hints.
+    /// Number of keys skipped because they were being written or have hints.
     pub busy: usize,
-    /// The prefix to go on from; `None` when the slot is done.
+    /// The prefix at which to continue; `None` when the slot is done.
     pub next: Option<u64>,
 }
 
 impl Store {
-    /// How far the purging of `slot` has come.
+    /// The GC watermark of `slot`.
     pub fn purge_horizon(&self, slot: Slot) -> PurgeHorizon {
         self.purge.of(slot)
     }
 
-    /// Raises the horizons of slots: durable on return, and in force for every read from then on. No part of one ever
-    /// falls, and none passes the step before it. The trees of slots that hide more are hashed anew.
+    /// Raises the GC watermarks of slots. On return they are durable and apply to every read. No phase ever
+    /// decreases or passes the preceding phase. Slots whose `hidden` phase advanced have their Merkle trees
+    /// rehashed.
     pub fn raise_purge_horizons(&self, raised: &[(Slot, PurgeHorizon)]) -> Result<(), StorageError> {
         self.put_purge_horizons(raised)?;
         self.sync()
     }
 
-    /// Puts the horizons in force, not durably yet.
+    /// Installs the watermarks without syncing.
     fn put_purge_horizons(&self, raised: &[(Slot, PurgeHorizon)]) -> Result<(), StorageError> {
         let _exclusive = self.documents.lock();
         let mut batch = Batch::default();
@@ -56,21 +57,23 @@ impl Store {
         })
     }
 
-    /// `record` of `key` as it is shown: what is dead at the slot's horizon is hidden.
+    /// Hides the parts of `record` that are dead at the GC watermark of the key's slot.
     pub(super) fn hide_dead(&self, key: KeyRef<'_>, record: Record) -> Record {
-        // Reads of what lives, which are most, do not look at horizons.
+        // Fast path: most reads are of live keys, and need no watermark.
         if !record.may_be_dead() {
             return record;
         }
         let horizon = self.purge.of(key.slot());
         let shown = record.without_dead(horizon.hidden);
-        // Until all replicas hide it a ghost is shown: an increment must not begin at nothing.
+        // Return a purge marker until all replicas hide the key, so that an increment does not treat it as
+        // new.
         if shown.is_ghost() && record.is_dead_at(horizon.counted) { Record::ABSENT } else { shown }
     }
 
-    /// Removes what is dead at the slot's horizon: of about `keys_max` keys from the prefix `from` on (the slot's first
-    /// if `None`), all rows of those that are dead, in one batch; and counter and sibling cells that are void.
-    /// To go on, call it with [`PurgeStep::next`]. For a thread that may block, one call at a time.
+    /// Runs tombstone GC on about `keys_max` keys of `slot`, from the prefix `from` on (the slot's first if
+    /// `None`). Removes all rows of a key that is dead at the GC watermark, in one batch, and superseded
+    /// counter and sibling cells. To continue, call it with [`PurgeStep::next`]. May block; calls must not
+    /// overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
         let horizon = self.purge.of(slot).purged;
@@ -96,11 +99,11 @@ impl Store {
         Ok(step)
     }
 
-    /// Purges in slot after slot, each from its prefix on, until about `keys_max` keys were looked at. Answers what came of
-    /// those that it came to. For a thread that may block, one call at a time.
+    /// Runs tombstone GC on `slots` in order, each from its prefix on, until about `keys_max` keys were
+    /// scanned. Returns one result per slot reached. May block; calls must not overlap.
     ///
     /// # Errors
-    /// As [`Store::purge`], if that is so of the first slot; another one ends the step.
+    /// As [`Store::purge`], for the first slot. An error in a later slot only ends the step.
     pub fn purge_slots(
         &self,
         slots: &[(Slot, Option<u64>)],
@@ -151,7 +154,8 @@ impl Store {
         Ok(())
     }
 
-    /// Removes a portion of the elements of `key` that are void, as its register has the version `base`. That needs no horizon: the register stays.
+    /// Removes one batch of the elements of `key` that its register, of version `base`, supersedes. Needs no
+    /// GC watermark, because the register stays.
     pub(super) fn remove_elements_until(&self, key: KeyRef<'_>, base: Version) -> Result<(), StorageError> {
         let mut portion = 0..PORTION_ROWS;
         let goes = |row: &Row<'_>| {
@@ -161,7 +165,8 @@ impl Store {
         self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch)).map(drop)
     }
 
-    /// Adds the deletion of the rows of `key` that are dead, or void, at `horizon` to `batch`. The key's rows are all finished.
+    /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at the GC watermark
+    /// `horizon`. No row of the key may be in flight.
     fn find_purgeable(
         &self,
         key: KeyRef<'_>,
@@ -172,7 +177,8 @@ impl Store {
         let record = Large::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
         let (mut doomed, mut last) = (0, None);
         let rows = delete_rows(engine, key, batch, |row| {
-            // Older rows of an element go with its tombstone: else it would be back.
+            // Remove an element's older rows together with its tombstone, or the element would be
+            // resurrected.
             let is_older = matches!(row.cell, Cell::Element { .. }) && last == Some(row.cell);
             let goes =
                 is_older || doomed < PORTION_ROWS && row.version.hlc <= horizon && is_void(row, &record);
@@ -189,17 +195,17 @@ impl Store {
     }
 }
 
-/// What there is to purge of a key.
+/// The rows of a key that tombstone GC can remove.
 #[derive(Clone, Copy, Debug, Default)]
 struct Purgeable {
-    /// All of it.
+    /// Whether the whole key is dead.
     is_dead: bool,
-    /// There may be more than one batch takes.
+    /// Whether more rows may remain than fit in one batch.
     is_cut: bool,
     rows: usize,
 }
 
-/// Whether purging has something to do with a key of `record`.
+/// Whether the key of `record` has rows for tombstone GC to remove.
 fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), horizon: Hlc) -> bool {
     let base = record.base();
     let kept = record.elements().map_or(0, |elements| elements.rows().count());
@@ -211,14 +217,14 @@ fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), hor
         || record.counters().any(|cell| cell.base < base && cell.version.hlc <= horizon)
 }
 
-/// Whether `row` is of a cell that says nothing beside the rest of the key's `record`: of a counter that counts on an
-/// older register, or of siblings that newer ones have replaced or seen. (Whoever owns such a cell stamps its next row
-/// after any horizon, and finds what it must go on from in the cells that made it void.)
+/// Whether the rest of the key's `record` supersedes `row`: a counter based on an older register, or siblings
+/// that newer cells have replaced or descend from. (The owner of such a cell assigns its next row a version
+/// above any GC watermark, and derives the row from the superseding cells.)
 fn is_void(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),
         (Cell::Siblings { actor }, _) => !record.keeps_siblings_of(actor),
-        // Nobody has an older row that a tombstone would keep out.
+        // No replica has an older row that a tombstone must still suppress.
         (Cell::Element { place }, body) => {
             let is_taken = |elements: &Elements| elements.is_taken(place, row.version);
             row.version <= record.base() || body == Body::Tombstone || record.elements().is_some_and(is_taken)

@@ -1,21 +1,23 @@
-//! Sweeping: expired rows become tombstones of the same version, and their values are freed.
+//! The expiry sweeper: turns expired rows into tombstones of the same version, which frees their values.
 //!
-//! The expiry index has an entry for each row that was written with an expiry, in order of time, so a pass touches what
-//! is due and nothing else. An entry goes in the batch that settles it:
+//! The expiry index has one entry per row that was written with an expiry, in time order, so a pass touches
+//! only rows that are due. Each entry is deleted in the batch that handles it:
 //!
-//! - the row is the newest of its cell: a tombstone of the same version and expiry takes its place, under the same row
-//!   key. Every replica does so for itself and comes to the same bytes;
-//! - the row holds siblings: those that have expired lose their values, and the row stays as it is otherwise. The next of
-//!   them that expires gives it an entry again;
-//! - it is superseded, or no longer there: nothing else to do;
-//! - it was swept before (its value was delivered once more and swept in between): nothing else to do.
+//! - The row is the newest of its cell: a tombstone with the same version and expiry overwrites it, under the
+//!   same row key. Each replica does this independently and produces the same bytes.
+//! - The row holds siblings: the expired ones lose their values, and the row is otherwise unchanged. It gets
+//!   a new entry for the next sibling to expire.
+//! - The row is superseded or no longer exists: nothing else to do.
+//! - The row is already swept (its value was redelivered and swept in between): nothing else to do.
 //!
-//! A collection that has expired is not swept: others may have prolonged it. Its entry stays, and the key is named to whoever has it closed
-//! by its leader ([`SweepStep::expired`]). Then its deadline is superseded. So are elements that were parts of a string.
+//! An expired collection is not swept, because another replica may have extended its expiry. Its entry stays,
+//! and the key is reported ([`SweepStep::expired`]) so that the caller can have the key's primary delete it,
+//! which supersedes its expiry row. The same applies to the elements of an expired string.
 //!
-//! A batch that puts a value with an expiry puts its entry, so however deliveries and sweeps are interleaved, a value in
-//! the engine has an entry and will be swept. For readers the tombstone and the expired value are the same, and so they
-//! are for digests, which cover versions only. Sweeps need not be durable: what a crash undoes is done again.
+//! A batch that writes an expiring value also writes its entry. So however deliveries and sweeps interleave,
+//! every such value in the engine has an entry and will be swept. Readers cannot distinguish the tombstone
+//! from the expired value, and neither can digests, which cover only versions. Sweeps need not be durable:
+//! one that is lost in a crash is repeated.
 
 use std::collections::BTreeSet;
 
@@ -36,38 +38,38 @@ use crate::row::{Body, Cell, Row};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
-/// How far a pass over the due part of the expiry index has come. [`SweepPass::default`] begins one.
+/// The progress of a pass over the due entries of the expiry index. [`SweepPass::default`] begins a pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepPass {
-    /// The last entry that was looked at; empty at the beginning.
+    /// The key of the last entry examined; initially empty.
     after: Vec<u8>,
 }
 
-/// What one step of a pass came to.
+/// The result of one step of a pass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SweepStep {
-    /// Index entries that were due.
+    /// Number of index entries that were due.
     pub due: usize,
-    /// Rows that became tombstones, or of which siblings were swept.
+    /// Number of rows that became tombstones or had siblings swept.
     pub swept: usize,
-    /// Bytes of the values that were freed.
+    /// Total size of the freed values.
     pub bytes_freed: u64,
-    /// Entries left to the next pass, since their keys were being written.
+    /// Number of entries left for the next pass, because their keys were being written.
     pub busy: usize,
-    /// Collections that have expired, and are still there, and strings that have left elements.
+    /// Expired collections that still exist, and swept strings that still have elements.
     pub expired: Vec<(u8, Vec<u8>)>,
-    /// When the first of the entries expired.
+    /// The expiry time of the first entry.
     pub oldest: Option<UnixMillis>,
-    /// Where to go on; `None` when nothing that is due is left of the pass.
+    /// Where to continue; `None` when the pass has no more due entries.
     pub next: Option<SweepPass>,
 }
 
 impl Store {
-    /// Looks at the next `limit` entries of the expiry index that are due at `now` and sweeps them, in one batch. For a
-    /// thread that may block, one call at a time.
+    /// Sweeps the next `limit` entries of the expiry index that are due at `now`, in one batch. May block;
+    /// calls must not overlap.
     ///
-    /// `now` should lie behind the wall clock by as much as clocks may differ: a reader whose clock is slow may still be
-    /// shown what is not swept.
+    /// `now` should lag the wall clock by the maximum clock skew, because a reader with a slow clock may
+    /// still see an unswept value.
     pub fn sweep(&self, pass: SweepPass, now: UnixMillis, limit: usize) -> Result<SweepStep, StorageError> {
         self.check_poison()?;
         let (due, after) = expiry::due(self.engine.as_ref(), pass.after, now, limit)?;
@@ -89,7 +91,7 @@ impl Store {
         let mut changes = Vec::new();
         for (due, of_row) in begun.into_iter().zip(of_each) {
             if swept.is_err() {
-                // What the engine holds now is not known.
+                // The engine's state is now unknown.
                 let key = KeyRef::new(due.db, &due.key);
                 self.cache.remove(key.hash64(), key);
                 continue;
@@ -109,7 +111,7 @@ impl Store {
         swept.map(|_| step)
     }
 
-    /// Those of `collections` that are still there. The entries of all others go.
+    /// Returns those of `collections` that still exist, and deletes the index entries of the others.
     fn still_there(&self, collections: Vec<Due>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
         for due in collections {
@@ -129,7 +131,8 @@ impl Store {
         Ok(expired)
     }
 
-    /// Those of `due` whose place in the cache could be had alone, so that nothing else of their keys is being removed.
+    /// Returns the entries of `due` whose cache group could be acquired exclusively, so that no rows of their
+    /// keys are being removed concurrently.
     fn begin_sweeping<'a>(&self, due: &'a [Due]) -> Vec<&'a Due> {
         let mut held = BTreeSet::new();
         let begins = |due: &&Due| {
@@ -148,7 +151,8 @@ impl Store {
         due.iter().filter(begins).collect()
     }
 
-    /// What is begun is over: the cache is told. Answers whether the row of `due` was the newest, as far as is known.
+    /// Ends the sweep of `due` in the cache. Returns whether its row was the newest, as far as the cache
+    /// knows.
     fn end_sweeping(&self, due: &Due) -> bool {
         let key = KeyRef::new(due.db, &due.key);
         if due.cell == Cell::Register {
@@ -161,7 +165,7 @@ impl Store {
         true
     }
 
-    /// Sweeps the rows of `begun`. Answers what became of each.
+    /// Sweeps the rows of `begun`. Returns the result for each.
     fn sweep_begun(
         &self,
         begun: &[&Due],
@@ -170,7 +174,7 @@ impl Store {
     ) -> Result<Vec<Option<Swept>>, StorageError> {
         let (mut batch, mut swept) = (Batch::default(), Vec::with_capacity(begun.len()));
         for due in begun {
-            // Before the row, which may put the next one.
+            // Delete the entry first, because sweeping the row may add its next entry.
             let mut entry = Vec::new();
             expiry::put_due(&mut entry, due);
             batch.delete(Family::Expiry, &entry);
@@ -183,8 +187,8 @@ impl Store {
         Ok(swept)
     }
 
-    /// Adds what is left of the row of `due` at `now` to `batch`, if that is the newest of its cell and has a value that
-    /// expired and was not swept.
+    /// Adds the swept form of the row of `due` to `batch`, if that row is the newest of its cell and has an
+    /// unswept value that has expired at `now`.
     fn sweep_row(
         &self,
         due: &Due,
@@ -196,7 +200,7 @@ impl Store {
         let mut start = Vec::new();
         put_key(&mut start, key);
         let (mut swept, mut has_siblings, mut has_more) = (None, false, false);
-        // When it expires was changed since.
+        // Whether the key's expiry was changed after this row.
         let mut is_overruled = false;
         self.engine.walk_key(&start, Tier::Disk, &mut |row_key, row_value| {
             let parts = decode_row_key(row_key)?;
@@ -230,25 +234,25 @@ impl Store {
             let before = (!has_siblings).then(|| Life::of_row(&row, horizon));
             let change = before.map_or(Change::UNKNOWN, |_| Change { before, after: Life::NONE });
             swept = freed.map(|freed| Swept { freed, change, has_more });
-            // Its parts come next.
+            // The row's parts follow.
             Ok(if value.in_parts > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
         Ok(swept)
     }
 }
 
-/// What became of a row that was swept.
+/// The result of sweeping a row.
 #[derive(Clone, Copy, Debug)]
 struct Swept {
-    /// How many bytes that has freed.
+    /// Number of bytes freed.
     freed: u64,
-    /// It was a string of which there are elements.
+    /// Whether the row was a string that also has elements.
     has_more: bool,
-    /// What it makes of the key, if the row is its newest.
+    /// The change in the key's effective expiry, if this is its newest row.
     change: Change,
 }
 
-/// Adds `row`, a sibling row, without the values that have expired at `now`.
+/// Adds the sibling row `row` to `batch`, without the values that have expired at `now`.
 fn sweep_siblings(
     row: &Row<'_>,
     base: Version,

@@ -1,4 +1,4 @@
-//! Poisoning, durability, the clock mark and horizons, on a pretended disk.
+//! Tests of poisoning, durability, the clock mark and flush versions, on a simulated disk.
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -79,7 +79,7 @@ fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
     assert!(store.accepts_own_cells());
 }
 
-/// Nothing of what is refused is there, nor in the cache's way; and writes return without opening the store anew.
+/// Rejected rows are not stored and do not block the cache, and writes resume without reopening the store.
 #[test]
 fn a_full_disk_refuses_writes_until_there_is_room() {
     let disk = MemoryDisk::new();
@@ -101,7 +101,7 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
 
-    // Within the reserve rows should stay away, but what makes room is taken.
+    // Within the reserve the store reports that it is full, but accepts deletions, which free space.
     disk.set_room(Some(500));
     store.maintain(1_000);
     assert!(store.is_full());
@@ -114,8 +114,8 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(3));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
-    // Others may have this row of a cell that only this node writes: it must not go on from an older one. The row of
-    // another actor was reported as not stored, and stays so.
+    // Other replicas may have this row of a cell that only this node writes, so the node must not continue
+    // from an older one. The other actor's row was reported as not stored, and stays unstored.
     assert_eq!(store.read(KeyRef::new(0, b"c")).unwrap().newest_version().hlc, Hlc(2));
 }
 
@@ -133,7 +133,7 @@ fn crash_forgets_only_what_was_not_synced() {
     assert!(store.read(KeyRef::new(0, b"b")).unwrap().is_absent());
 }
 
-/// Whatever else is done with the store: it runs on other threads, and workers must not wait for their disk.
+/// Other operations on the store run on other threads, and workers must not wait for their disk I/O.
 #[test]
 fn commits_wait_for_no_read_and_no_sync_of_others() {
     let horizon = PurgeHorizon { hidden: Hlc(5), counted: Hlc(5), purged: Hlc(5) };
@@ -182,7 +182,7 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
         thread::spawn({
             let store = Arc::clone(&store);
             move || {
-                // Moves the clock mark, and carries a hint and a mark.
+                // This commit raises the clock mark, and carries a hint and a repair mark.
                 let mut batch = store.batch();
                 batch.push(&row(b"a", 1 << 40, Body::Value(b"v")));
                 store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
@@ -194,7 +194,7 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
         disk.set_hanging(false);
         worker.join().unwrap();
         assert_eq!(result, Ok(Ok(())), "{name}: a commit waits for it");
-        // What was committed meanwhile is not removed with what was there before.
+        // Concurrently committed entries are not removed along with the earlier ones.
         assert_eq!(store.hints_page(7, None, 9).unwrap().len(), 1, "{name}");
         assert_eq!(store.marked_slots().unwrap(), [(slot, Hlc(1 << 40))], "{name}");
         assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1 << 40), "{name}");

@@ -1,7 +1,7 @@
-//! The transaction log: what a node must remember about unfinished transactions across a restart.
+//! The transaction log: the state of unfinished transactions that must survive a restart.
 //!
-//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::log), atomically with the rows of
-//! the same batch, and read only at startup.
+//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::log),
+//! atomically with the rows of the same batch, and read only at startup.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::error::StorageError;
 use crate::family::Family;
 
 impl Store {
-    /// All entries of the transaction log. May touch the disk.
+    /// All entries of the transaction log. May block on disk I/O.
     ///
     /// # Errors
     /// The log cannot be read.

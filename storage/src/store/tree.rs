@@ -1,4 +1,5 @@
-//! The store's part of Merkle trees: sums of ranges, hashing anew what is dirty, and the pages that an exchange reads.
+//! The store's part of the Merkle trees: range digests, rehashing dirty segments, and the pages that
+//! anti-entropy reads.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,27 +17,29 @@ use crate::tree::leaves::{DEPTH_MAX, Head, Leaves, head_key, leaves_key};
 use crate::tree::marks::{Mask, SEGMENTS_PER_SLOT, decode_mark, place_of};
 use crate::tree::{KeyStates, PrefixRange, RangeSum, RecordPage, TreeStats, put_stale};
 
-/// Segments that are hashed in one step, about: what a commit's generation is ended for, and one batch.
+/// Approximate number of segments hashed per step. Each step ends one commit generation and writes one batch.
 const STEP_SEGMENTS_MAX: usize = 1_024;
-/// Keys that are hashed in one step, about, so that others who want sums do not wait long.
+/// Approximate number of keys hashed per step, so that other digest requests do not wait long.
 const STEP_KEYS_MAX: u64 = 100_000;
-/// How often a step is repeated because a horizon rose while it was hashing.
+/// Maximum number of attempts at a step, which is repeated if a flush version or GC watermark advances during
+/// it.
 const TRIES_MAX: usize = 3;
 
-/// What was hashed in one step, to be stored.
+/// The result of one hashing step, before it is stored.
 struct Hashed {
-    /// The horizons it was hashed under.
+    /// The flush versions and GC watermarks used for hashing.
     counted: Counted,
-    /// The sums, and the deletion of marks.
+    /// The new digests, and the deletion of the dirty marks.
     batch: Batch,
     heads: Vec<(Slot, Head)>,
-    /// Keys passed.
+    /// Number of keys scanned.
     keys: u64,
 }
 
 impl Store {
-    /// The sum of each of `ranges`, after hashing anew what is dirty in them. May touch the disk: takes a time
-    /// proportional to what is dirty, and for ends of a range that cut through a leaf to that leaf's keys.
+    /// The Merkle digest of each of `ranges`, after rehashing their dirty segments. May block on disk I/O.
+    /// Takes time proportional to the dirty data, plus the keys of any leaf that a range boundary cuts
+    /// through.
     pub fn tree_sums(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeSum>, StorageError> {
         let _whole = self.replacing.read();
         let _exclusive = self.tree.hashing.lock();
@@ -52,16 +55,16 @@ impl Store {
         ranges.iter().map(|range| self.sum_of(*range)).collect()
     }
 
-    /// The state of each key of `range`, in the order of the ring. A page ends on the border of a prefix once
-    /// `keys_max` keys were passed; there is always progress. May touch the disk.
+    /// The state of each key of `range`, in ring order. A page ends at a prefix boundary once `keys_max` keys
+    /// were scanned. Always makes progress. May block on disk I/O.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
         let _whole = self.replacing.read();
         hashing::states(self.engine.as_ref(), &self.counted(), range, keys_max)
     }
 
-    /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is among `hashes`, which must
-    /// ascend. A page ends on the border of a prefix once its keys and records take `bytes_max` bytes; there is always
-    /// progress. May touch the disk.
+    /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is in `hashes`, which must
+    /// be sorted. A page ends at a prefix boundary once its keys and records take `bytes_max` bytes. Always
+    /// makes progress. May block on disk I/O.
     pub fn records_of(
         &self,
         range: PrefixRange,
@@ -72,9 +75,9 @@ impl Store {
         hashing::records(self.engine.as_ref(), &self.counted(), range, hashes, bytes_max)
     }
 
-    /// Hashes up to `segments` dirty segments anew (a few more, to the end of a slot), going round the ring from call
-    /// to call. Answers how many are left. May touch the disk. For tests, benchmarks and maintenance: a node hashes what it is
-    /// [asked](Store::tree_sums) for.
+    /// Rehashes up to `segments` dirty segments, rounded up to the end of a slot, continuing around the ring
+    /// from the previous call. Returns the number left. May block on disk I/O. For tests, benchmarks and
+    /// maintenance: a node otherwise hashes [on demand](Store::tree_sums).
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut left = segments;
         while left > 0 {
@@ -90,7 +93,7 @@ impl Store {
         Ok(usize::try_from(self.tree.marks.count()).unwrap_or(usize::MAX))
     }
 
-    /// What the trees consist of.
+    /// Statistics of the Merkle trees.
     pub fn tree_stats(&self) -> TreeStats {
         self.tree.stats()
     }
@@ -103,7 +106,7 @@ impl Store {
         }
     }
 
-    /// The dirty segments that have a part in `ranges`.
+    /// The dirty segments that overlap `ranges`.
     fn dirty_of(&self, ranges: &[PrefixRange]) -> Vec<(Slot, Mask)> {
         let stale = self.tree.stale.lock();
         let mut dirty: BTreeMap<Slot, Mask> = BTreeMap::new();
@@ -116,12 +119,13 @@ impl Store {
         dirty.into_iter().collect()
     }
 
-    /// The dirty segments among `asked` of `slot`. A stale slot is taken whole: only then is it stale no more.
+    /// The dirty segments of `slot` among `asked`. Returns all segments of a stale slot, because only a full
+    /// rehash clears that state.
     fn dirty_in(&self, slot: Slot, stale: &SlotSet, asked: Mask) -> Mask {
         if stale.contains(slot) { Mask::MAX } else { self.tree.marks.of(slot) & asked }
     }
 
-    /// Cuts what is to be hashed into steps.
+    /// Splits the dirty segments into steps.
     fn steps_of(&self, dirty: Vec<(Slot, Mask)>) -> Vec<Vec<(Slot, Mask)>> {
         let mut steps: Vec<Vec<(Slot, Mask)>> = vec![Vec::new()];
         let (mut segments, mut keys) = (0, 0);
@@ -139,12 +143,13 @@ impl Store {
         steps
     }
 
-    /// How many keys segments of a slot have, about.
+    /// Estimated number of keys in the segments `mask` of `slot`.
     fn keys_in(&self, slot: Slot, mask: Mask) -> u64 {
         self.tree.head(slot).sum.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
-    /// The next dirty segments around the ring, of whole slots, until there are `segments_max` or many keys.
+    /// The next dirty segments around the ring, in whole slots, until `segments_max` or the key limit of a
+    /// step is reached.
     fn next_step(&self, segments_max: usize) -> Vec<(Slot, Mask)> {
         let start = self.tree.hand.load(Ordering::Relaxed);
         let stale = self.tree.stale.lock();
@@ -169,8 +174,9 @@ impl Store {
         step
     }
 
-    /// Hashes `wanted`, dirty segments by ascending slot, and stores the sums. Nothing is changed, and all of it stays
-    /// dirty, if that fails or if a horizon rises meanwhile. Needs the lock on hashing.
+    /// Hashes `wanted`, a list of dirty segments sorted by slot, and stores the digests. On failure, or if a
+    /// flush version or GC watermark advances concurrently, nothing changes and all segments stay dirty. The
+    /// caller must hold the hashing lock.
     fn hash(&self, wanted: &[(Slot, Mask)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let ended = self.tree.marks.take(wanted);
@@ -184,7 +190,7 @@ impl Store {
         result.map(|_| ())
     }
 
-    /// Hashes segments that were taken.
+    /// Hashes segments that were taken from the dirty set.
     fn hash_taken(&self, wanted: &[(Slot, Mask)]) -> Result<Hashed, StorageError> {
         let mut hashed =
             Hashed { counted: self.counted(), batch: Batch::default(), heads: Vec::new(), keys: 0 };
@@ -195,7 +201,8 @@ impl Store {
         Ok(hashed)
     }
 
-    /// Writes the sums and the deletion of the marks. Answers false, with nothing written, if a horizon rose meanwhile.
+    /// Writes the digests and deletes the dirty marks. Returns `false`, and writes nothing, if a flush
+    /// version or GC watermark has advanced.
     fn store_sums(&self, wanted: &[(Slot, Mask)], mut hashed: Hashed) -> Result<bool, StorageError> {
         let mut stale = self.tree.stale.lock();
         if !self.counted().is(&hashed.counted) {
@@ -241,8 +248,8 @@ impl Store {
         Ok(Leaves::of_prefixes(&prefixes))
     }
 
-    /// Hashes the leaves that `mask` touches. `None` if the slot must be hashed as a whole: it is one leaf, it needs
-    /// more of them, or what is stored is damaged.
+    /// Rehashes the leaves that `mask` overlaps. Returns `None` if the whole slot must be hashed: it has only
+    /// one leaf, it needs more leaves, or its stored leaves are corrupt.
     fn hash_part(
         &self,
         slot: Slot,
@@ -274,7 +281,7 @@ impl Store {
         Leaves::decode(head, stored.as_deref())
     }
 
-    /// Adds the deletion of the marks of `wanted` up to generation `ended`.
+    /// Adds the deletion of the dirty marks of `wanted`, up to generation `ended`.
     fn delete_marks(
         &self,
         wanted: &[(Slot, Mask)],
@@ -349,7 +356,7 @@ fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Head {
     head
 }
 
-/// The segments of a slot that have a part in `from..end` of its offsets.
+/// The segments of a slot that overlap the offsets `from..end`.
 fn touched(from: u32, end: u32) -> Mask {
     let width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
     (from / width..end.div_ceil(width)).fold(0, |mask, segment| mask | 1 << segment)

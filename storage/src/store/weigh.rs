@@ -1,6 +1,7 @@
-//! The store's part of eviction: how much its keys weigh, and how they were used.
+//! The store's part of eviction: size accounting and sampling of keys with their access statistics.
 //!
-//! The size of the files does not tell: they hold what was overwritten or deleted until they are merged.
+//! File sizes are no measure of live data, because files retain overwritten and deleted rows until they are
+//! compacted.
 
 use super::Store;
 use crate::error::StorageError;
@@ -11,55 +12,55 @@ use crate::tree::PrefixRange;
 use crate::usage::Usage;
 use crate::version::{UnixMillis, Version};
 
-/// What a key takes beside its name and its record.
+/// Overhead of a key, in addition to its name and its record.
 const KEY_BYTES: usize = 8;
 
-/// A page of keys to be weighed.
+/// A request to measure one page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weigh {
-    /// The position prefix at which it begins.
+    /// The position prefix at which the page begins.
     pub from: u64,
-    /// It ends on the border of a prefix after so many keys, dead ones included.
+    /// The page ends at a prefix boundary after this many keys, including dead ones.
     pub keys: usize,
-    /// What has expired by then weighs nothing.
+    /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
-    /// The slots whose keys are of interest.
+    /// The slots of interest.
     pub chosen: SlotSet,
-    /// Whether these are to be named, and all others skipped.
+    /// Whether to return the keys of those slots as samples, and skip all other slots.
     pub with_samples: bool,
 }
 
-/// What a page weighs: keys and values, before compression.
+/// The size of a page's keys and values, before compression.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Weighed {
     pub bytes: u64,
-    /// Of these, in the slots that were chosen.
+    /// The part of `bytes` in the chosen slots.
     pub chosen_bytes: u64,
-    /// Of all, those that do not expire.
+    /// The part of `bytes` in keys without an expiry.
     pub lasting_bytes: u64,
     pub samples: Vec<Sample>,
-    /// The position prefix to go on from; `None` at the end of the ring.
+    /// The position prefix of the next page; `None` at the end of the ring.
     pub next: Option<u64>,
 }
 
-/// A key that might be evicted.
+/// An eviction candidate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub db: u8,
     pub key: Vec<u8>,
-    /// That of its newest row.
+    /// The version of its newest row.
     pub version: Version,
     pub bytes: u64,
     pub expiry: Option<UnixMillis>,
-    /// When it was written or read last, as far as is [known](Usage).
+    /// The time of its last write or [known](Usage) read.
     pub used_at: UnixMillis,
-    /// How often it was read of late.
+    /// Its recent read count.
     pub reads: u16,
 }
 
 impl Store {
-    /// Weighs a page of live keys. Elements of deleted collections that it meets are removed: merging files does not do that, and purging
-    /// comes late. For a thread that may block, one call at a time.
+    /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds,
+    /// because compaction does not, and tombstone GC runs late. May block; calls must not overlap.
     pub fn weigh(&self, asked: &Weigh) -> Result<Weighed, StorageError> {
         let (mut page, mut keys_left) = (Weighed::default(), asked.keys);
         let runs = if asked.with_samples { asked.chosen.runs() } else { SlotSet::all().runs() };
@@ -74,7 +75,7 @@ impl Store {
         Ok(page)
     }
 
-    /// Adds about `keys_max` keys of `run` to `page`. Answers how many it has passed.
+    /// Adds about `keys_max` keys of `run` to `page`. Returns the number scanned.
     fn weigh_run(
         &self,
         asked: &Weigh,
@@ -121,12 +122,12 @@ impl Store {
         Ok(passed)
     }
 
-    /// Bytes of all rows that were committed since the store was opened.
+    /// Total size of the rows committed since the store was opened.
     pub fn bytes_written(&self) -> u64 {
         self.room.written()
     }
 
-    /// Which keys are read.
+    /// The access statistics of keys.
     pub fn usage(&self) -> &Usage {
         &self.usage
     }

@@ -1,4 +1,4 @@
-//! Hashing keys: from the rows of a range to its sums.
+//! Computes Merkle digests and key states from the rows of a range.
 
 use crate::counted::Counted;
 use crate::engine::Engine;
@@ -9,11 +9,11 @@ use crate::scan::{self, Detail, Range};
 use crate::tree::{KeyState, KeyStates, PrefixRange, RangeSum, RecordPage};
 use crate::version::UnixMillis;
 
-/// The elements of a large collection take more bytes, or are many.
+/// A collection is large if its elements take more bytes than this, or if it has many elements.
 const LARGE_BYTES: usize = 64 << 10;
 
 impl Counted {
-    /// The state of `key`, if it counts.
+    /// The state of `key`; `None` if it is equivalent to an absent key.
     fn state(&self, key: KeyRef<'_>, record: Record, has_many: bool) -> Option<KeyState> {
         let record = self.alive(key.slot(), record);
         let horizon = self.horizon(key.db);
@@ -24,7 +24,7 @@ impl Counted {
     }
 }
 
-/// Shows the hash of every key of `range` that counts, with its prefix, in order.
+/// Visits the prefix and hash of every key of `range` that has a state, in order.
 pub(crate) fn each_hash(
     engine: &dyn Engine,
     counted: &Counted,
@@ -40,7 +40,7 @@ pub(crate) fn each_hash(
     Ok(())
 }
 
-/// The sum of `range`.
+/// The Merkle digest of `range`, computed from its rows.
 pub(crate) fn sum_of(
     engine: &dyn Engine,
     counted: &Counted,
@@ -51,8 +51,8 @@ pub(crate) fn sum_of(
     Ok(total)
 }
 
-/// One page of the states of `range`: ends, on the border of a prefix, once `keys_max` keys were passed, those that do
-/// not count included.
+/// One page of the key states of `range`. It ends at a prefix boundary once `keys_max` keys were scanned,
+/// including those without a state.
 pub(crate) fn states(
     engine: &dyn Engine,
     counted: &Counted,
@@ -73,8 +73,8 @@ pub(crate) fn states(
     Ok(KeyStates { states, next })
 }
 
-/// One page of the records of the keys of `range` whose hash is among `hashes`, ascending: ends, on the border of a
-/// prefix, once they take `bytes_max` bytes.
+/// One page of the records of the keys of `range` whose hash is in the sorted `hashes`. It ends at a prefix
+/// boundary once they take `bytes_max` bytes.
 pub(crate) fn records(
     engine: &dyn Engine,
     counted: &Counted,
@@ -98,7 +98,8 @@ pub(crate) fn records(
     Ok(RecordPage { entries, next })
 }
 
-/// Shows each key of `range` that is `wanted`, with its record, how many keys were passed and whether it is large, until `visit` answers false.
+/// Visits each `wanted` key of `range` until `visit` returns `false`. Passes its record, the number of keys
+/// scanned, and whether it is large.
 fn each_key(
     engine: &dyn Engine,
     range: PrefixRange,

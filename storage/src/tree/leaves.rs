@@ -1,12 +1,12 @@
-//! The leaves of one slot's tree, and how they are kept.
+//! The leaves of one slot's Merkle tree, and their encoding.
 //!
 //! ```text
 //! head     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
-//! The 2^depth leaves cut the slot's prefixes evenly. The depth follows the number of keys, so that a leaf has up to
-//! [`LEAF_KEYS`] on average; a slot with few keys is one leaf, which its head holds. Head and leaves are written
-//! together and must agree; where they do not, the slot is hashed anew.
+//! The 2^depth leaves divide the slot's prefixes evenly. The depth adapts to the number of keys, so that a
+//! leaf averages at most [`LEAF_KEYS`]. A slot with few keys has a single leaf, which is stored in its head.
+//! Head and leaves are written together and must agree; if they do not, the slot is rehashed.
 
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
@@ -14,19 +14,20 @@ use crate::key::Slot;
 use crate::tree::RangeSum;
 use crate::tree::marks::{Mask, SEGMENTS_PER_SLOT};
 
-/// Keys a leaf has at most, on the average of its slot, before the slot gets deeper.
+/// Average number of keys per leaf above which a slot's tree gets deeper.
 const LEAF_KEYS: u64 = 64;
-/// Keys per leaf below which the slot gets shallower: not so near the above that a slot goes to and fro.
+/// Average number of keys per leaf below which the tree gets shallower. The gap to `LEAF_KEYS` prevents
+/// oscillation.
 const LEAF_KEYS_MIN: u64 = LEAF_KEYS / 4;
 /// Bits of a prefix below its slot: no leaf is finer than one prefix.
 pub(crate) const DEPTH_MAX: u8 = 18;
 
 const KIND_HEAD: u8 = 0;
 const KIND_LEAVES: u8 = 1;
-/// Bytes of the key of a head or of leaves.
+/// Length of the key of a head entry or a leaves entry.
 const KEY_BYTES: u64 = 3;
 
-/// What is kept in memory of a slot's tree.
+/// The root of a slot's tree, which is kept in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) sum: RangeSum,
@@ -52,7 +53,7 @@ pub(crate) fn leaves_key(slot: Slot) -> [u8; 3] {
     key(KIND_LEAVES, slot)
 }
 
-/// Where heads end in the tree family.
+/// The exclusive upper bound of the head keys in the tree family.
 pub(crate) const HEADS_END: &[u8] = &[KIND_HEAD + 1];
 
 fn key(kind: u8, slot: Slot) -> [u8; 3] {
@@ -60,7 +61,7 @@ fn key(kind: u8, slot: Slot) -> [u8; 3] {
     [kind, high, low]
 }
 
-/// The slot of a head's key; `None` if it is not one.
+/// The slot of a head's key; `None` for any other key.
 pub(crate) fn slot_of_head(key: &[u8]) -> Option<Slot> {
     match key {
         [KIND_HEAD, high, low] => {
@@ -71,7 +72,7 @@ pub(crate) fn slot_of_head(key: &[u8]) -> Option<Slot> {
 }
 
 impl Head {
-    /// Bytes of the slot's entries.
+    /// Size of the slot's entries in the tree family.
     pub(crate) fn bytes(&self) -> u64 {
         if self.sum.keys == 0 {
             return 0;
@@ -105,7 +106,8 @@ impl Head {
 }
 
 impl Leaves {
-    /// The tree of a slot, from the sums of its prefixes: offset in the slot, ascending, and sum.
+    /// Builds a slot's tree from the digests of its prefixes, given as (offset in the slot, digest) in
+    /// ascending order.
     pub(crate) fn of_prefixes(prefixes: &[(u32, RangeSum)]) -> Leaves {
         let keys = prefixes.iter().map(|(_, sum)| sum.keys).sum();
         let mut leaves = Leaves::empty(depth_for(keys));
@@ -119,7 +121,7 @@ impl Leaves {
         Leaves { depth, sums: vec![RangeSum::default(); 1 << depth] }
     }
 
-    /// Counts `sum` in the leaf of the prefix at `offset` of the slot.
+    /// Adds `sum` to the leaf that contains the prefix at `offset` in the slot.
     pub(crate) fn add(&mut self, offset: u32, sum: RangeSum) {
         let leaf = (offset >> (DEPTH_MAX - self.depth)) as usize;
         if let Some(own) = self.sums.get_mut(leaf) {
@@ -127,7 +129,8 @@ impl Leaves {
         }
     }
 
-    /// Empties the leaves that segments of `mask` touch and gives them as half-open ranges of offsets in the slot.
+    /// Clears the leaves that overlap the segments of `mask`, and returns them as half-open ranges of offsets
+    /// in the slot.
     pub(crate) fn empty_touched(&mut self, mask: Mask) -> Vec<(u32, u32)> {
         let leaf_width = 1u32 << (DEPTH_MAX - self.depth);
         let segment_width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
@@ -147,8 +150,8 @@ impl Leaves {
         ranges
     }
 
-    /// The sum of the leaves that lie wholly in `from..end` (offsets in the slot), and the rest: the parts of the range
-    /// that cut through a leaf.
+    /// Returns the sum of the leaves that lie entirely in `from..end` (offsets in the slot), and the
+    /// remaining subranges, which cover only part of a leaf.
     pub(crate) fn sum_of(&self, from: u32, end: u32) -> (RangeSum, Vec<(u32, u32)>) {
         let width = 1u32 << (DEPTH_MAX - self.depth);
         let (first, last) = (from.next_multiple_of(width), end / width * width);
@@ -163,7 +166,7 @@ impl Leaves {
         (sum, rest.into_iter().filter(|(from, end)| from < end).collect())
     }
 
-    /// Whether there are so many keys that the slot should be cut finer.
+    /// Whether the slot has so many keys that it needs more leaves.
     pub(crate) fn is_too_shallow(&self) -> bool {
         self.depth < depth_for(self.total().keys)
     }
@@ -181,7 +184,7 @@ impl Leaves {
         self.sums.iter().copied().sum()
     }
 
-    /// The head to these leaves, and their encoding (empty if the head holds the only one).
+    /// Returns the head for these leaves, and their encoding, which is empty if the head holds the only leaf.
     pub(crate) fn encode(&self) -> (Head, Vec<u8>) {
         let mut out = Vec::new();
         for leaf in self.sums.iter().filter(|_| self.depth > 0) {
@@ -194,7 +197,7 @@ impl Leaves {
         (Head { sum: self.total(), depth: self.depth, leaves_bytes }, out)
     }
 
-    /// Reads leaves, which must be those of `head`; `bytes` is what is stored beside it.
+    /// Decodes the stored leaves `bytes`, which must match `head`.
     pub(crate) fn decode(head: Head, bytes: Option<&[u8]>) -> Result<Leaves, StorageError> {
         if head.depth == 0 {
             return Ok(Leaves { depth: 0, sums: vec![head.sum] });
@@ -208,7 +211,7 @@ impl Leaves {
 }
 
 fn decode_sums(depth: u8, bytes: &[u8]) -> Option<Vec<RangeSum>> {
-    // A leaf takes a byte at least: nothing is allocated ahead of what is there.
+    // A leaf takes at least one byte, so this check bounds the allocation by the input length.
     if depth > DEPTH_MAX || bytes.len() < 1 << depth {
         return None;
     }

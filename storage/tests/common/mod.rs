@@ -1,4 +1,4 @@
-//! What the storage tests share: disks to open stores on, and rows.
+//! Shared helpers of the storage tests: disks to open stores on, and row constructors.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -14,7 +14,7 @@ use gyre_storage::{
     UnixMillis, Version,
 };
 
-/// Makes each claim, a function of a [`Disk`], one test for each engine.
+/// Generates one test per engine for each claim, which is a function that takes a [`Disk`].
 #[allow(unused_macros, reason = "each test binary uses its part")]
 macro_rules! contract {
     ($($claim:ident),* $(,)?) => {
@@ -34,7 +34,7 @@ macro_rules! contract {
 #[allow(unused_imports, reason = "each test binary uses its part")]
 pub(crate) use contract;
 
-/// Somewhere a store can be opened, closed and opened again.
+/// A location where a store can be opened, closed and reopened.
 pub(crate) enum Disk {
     Memory(MemoryDisk),
     #[cfg(feature = "rocksdb")]
@@ -56,8 +56,8 @@ impl Disk {
         Disk::Rocks(tempfile::tempdir().unwrap(), memtable)
     }
 
-    /// After every store on it is closed: the process was killed, and on a pretended disk power failed and of the
-    /// batches not synced the first `kept` survive.
+    /// Simulates a crash; call it after closing every store on the disk. It models a killed process and, on
+    /// an in-memory disk, a power failure that only the first `kept` unsynced batches survive.
     pub(crate) fn crash(&self, kept: usize) {
         match self {
             Disk::Memory(disk) => disk.crash(kept),
@@ -118,8 +118,8 @@ pub(crate) fn in_db(db: u8, row: Row<'_>) -> Row<'_> {
     Row { key: KeyRef::new(db, row.key.key), ..row }
 }
 
-/// The row of `actor`'s sibling cell of `key`, which has seen `seen` and holds values of its own: by event, with their
-/// expiries.
+/// The row of `actor`'s sibling cell of `key`. `seen` is its causal context, and `values` are the actor's own
+/// values as (event, expiry, value).
 pub(crate) fn siblings<'a>(
     key: &'a [u8],
     actor: u64,
@@ -141,7 +141,8 @@ pub(crate) fn siblings<'a>(
     Row { cell: Cell::Siblings { actor }, body, ..set(key, hlc, b"") }
 }
 
-/// Stores every one of `rows`: in one batch, unless a string would give way to the next there.
+/// Stores all of `rows`. Uses one batch, but starts a new one where a register row would replace the previous
+/// row in the batch.
 pub(crate) fn commit(store: &Store, rows: &[Row<'_>]) {
     let is_kept = |row: &Row<'_>, next: &Row<'_>| {
         (row.key, row.cell, next.cell) != (next.key, Cell::Register, Cell::Register)
@@ -159,20 +160,20 @@ pub(crate) fn read(store: &Store, key: &[u8]) -> Record {
     store.read(KeyRef::new(0, key)).unwrap()
 }
 
-/// Database, key and record of everything on disk.
+/// The database, key and record of every key on disk.
 pub(crate) fn state(store: &Store) -> Vec<(u8, Vec<u8>, Record)> {
     let page = store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true).unwrap();
     assert_eq!(page.next, None);
     page.entries
 }
 
-/// How many keys of database `db` live at `now`, as the store counts them.
+/// The store's count of the keys in database `db` that are live at `now`.
 pub(crate) fn live(store: &Store, db: u8, now: UnixMillis) -> u64 {
     let counts = store.count_keys(&SlotSet::all(), now).unwrap();
     counts.get(usize::from(db)).map_or(0, |count| count.keys)
 }
 
-/// A store that has the same records, and has hashed them all at once.
+/// A new store with the same records, whose Merkle trees are computed from scratch.
 pub(crate) fn recomputed(store: &Store) -> Store {
     let fresh = Store::in_memory();
     let horizons: Vec<Version> = (0..=u8::MAX).map(|db| store.horizon(db)).collect();

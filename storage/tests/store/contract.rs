@@ -1,4 +1,4 @@
-//! What every engine must do: one suite, run on each.
+//! The conformance suite that every engine must pass.
 
 use crate::common::{self, Disk, commit, contract, count, delete, expiring, in_db, live, read, set, version};
 use gyre_storage::siblings::PLAIN;
@@ -205,7 +205,7 @@ fn scan_gives_every_key_once_in_pages(disk: &Disk) {
 
 fn scan_pages_end_on_prefix_borders_and_make_progress(disk: &Disk) {
     let store = disk.open();
-    // One key in sixteen databases is one prefix group.
+    // The same key in 16 databases forms one prefix group.
     for db in 0..16 {
         commit(&store, &[in_db(db, set(b"k", 1, b"v"))]);
     }

@@ -1,6 +1,7 @@
-//! A directory as this on-disk format was first written in: later programs must read it, or refuse it by another number.
+//! Format compatibility tests against a data directory written when this on-disk format was introduced. Later
+//! versions must read it, or use another format number and reject it.
 //!
-//! To write one anew (only ever for a new format): `GYRE_FIXTURE_OUT=DIR cargo test -p gyre-storage
+//! To regenerate the fixture (only for a new format): `GYRE_FIXTURE_OUT=DIR cargo test -p gyre-storage
 //! --release --features rocksdb --test store this_program_writes`.
 
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/format-{FORMAT}"))
 }
 
-/// A patch: the set gets the member `a`.
+/// An element patch that adds the member `a` to a set.
 const MEMBER: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
 fn rows_in_files() -> Vec<Row<'static>> {
@@ -107,7 +108,7 @@ fn check_trees(dir: &Path, stale_slots: u64) {
 fn a_directory_of_this_format_is_read() {
     let dir = copy_of_fixture();
     check(dir.path());
-    // Those that had keys when the horizon rose.
+    // The stale slots are those that had keys when the flush version was raised.
     check_trees(dir.path(), 6);
     check_trees(dir.path(), 0);
 }

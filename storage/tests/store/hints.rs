@@ -1,4 +1,5 @@
-//! Hints: a set of keys per target, committed with their rows, removed only if unchanged; marks; forgetting.
+//! Tests of hint storage (a set of keys per target, committed with their rows and deleted only if unchanged),
+//! of repair marks, and of deleting rows held as a fallback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -96,7 +97,8 @@ fn only_an_unchanged_hint_is_removed(disk: &Disk) {
     assert_eq!(store.drop_hints(7, &seen).unwrap(), 1);
     assert_eq!(all(&store, 7)[0].missed, Hlc(3));
     assert_eq!(store.drop_hints(7, &seen).unwrap(), 0);
-    // Another node's row of the same clock; the hint of an older row that comes late; that very hint once more.
+    // Three cases: another node's row with the same timestamp, a late hint for an older row, and that same
+    // hint again.
     for late in [Row { version: version(3, 2), ..set(b"a", 3, b"w") }, set(b"a", 1, b"v"), set(b"a", 1, b"v")]
     {
         let seen = all(&store, 7);
@@ -295,8 +297,8 @@ fn a_failing_disk_poisons_whatever_was_written() {
     assert_eq!(stats(&store, 7).0, 1, "what was not removed still counts");
 }
 
-/// Writers that miss rows and a replayer that hands over and removes at once: when all is quiet, whatever the target
-/// was not given still has its hint.
+/// Races writers that store hints against a replayer that delivers and deletes them. At the end, every row
+/// that the target did not receive must still have a hint.
 fn race(store: &Store) {
     const KEYS: usize = 20;
     let names: Vec<Vec<u8>> = (0..KEYS).map(|n| format!("key-{n}").into_bytes()).collect();
@@ -349,7 +351,7 @@ fn no_row_is_lost_between_a_hint_and_its_removal_on_rocksdb() {
     race(&Disk::rocks().open());
 }
 
-/// What a script of hint operations does, against a model.
+/// One operation of a script that is checked against a model.
 #[derive(Clone, Debug)]
 enum Act {
     Write { key: usize, target: u64 },

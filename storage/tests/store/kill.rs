@@ -1,8 +1,9 @@
-//! A process that is killed with SIGKILL in mid-load loses nothing it acknowledged.
+//! A process killed with SIGKILL under load loses no acknowledged write.
 //!
-//! The test binary starts itself again as the victim, which commits numbered rows and prints each number once its
-//! commit has returned. Everything the parent read before and after the kill must be there when it reopens the store.
-//! The victim also hashes its trees all the time: they must be right again once what is marked as dirty is hashed.
+//! The test binary re-executes itself as the victim, which commits numbered rows and prints each number after
+//! its commit returns. Every commit that the parent saw printed, before or after the kill, must be present
+//! when it reopens the store. The victim also hashes its Merkle trees continuously; they must be correct once
+//! the dirty segments are rehashed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -15,11 +16,11 @@ use gyre_storage::{FsyncPolicy, KeyRef, SLOTS, Store, StoreOptions, UnixMillis, 
 const DIR: &str = "GYRE_TEST_KILL_DIR";
 const POLICY: &str = "GYRE_TEST_KILL_POLICY";
 const ROWS_PER_COMMIT: u64 = 8;
-/// The victim stops by itself here, should the parent die first.
+/// The victim exits after this many commits, in case the parent dies first.
 const COMMITS_MAX: u64 = 2_000_000;
 
 fn options(dir: &Path, fsync: FsyncPolicy) -> StoreOptions {
-    // Small memtables, so that the kill also meets flushes and compactions.
+    // Small memtables, so that the kill also hits flushes and compactions.
     StoreOptions { fsync, memtable_bytes: 1 << 20, ..StoreOptions::new(dir) }
 }
 
@@ -28,7 +29,7 @@ fn key(commit: u64, row: u64) -> Vec<u8> {
     format!("key:{}:{row}", commit % 5_000).into_bytes()
 }
 
-/// Not a test of its own: what the parent starts.
+/// Not a real test: the entry point of the child process.
 #[test]
 fn victim() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -55,7 +56,7 @@ fn commit_rows(store: &Store) {
     }
 }
 
-/// Kills a victim after about `commits` acknowledgements; gives the number of the last one.
+/// Kills a victim after about `commits` acknowledgments, and returns the number of the last one.
 fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["kill::victim", "--exact", "--nocapture", "--test-threads=1"])
@@ -73,7 +74,7 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
         last = take(line).unwrap_or(last);
     }
     child.kill().unwrap();
-    // What it had printed before it died counts as acknowledged too; a torn last line does not.
+    // Lines printed before the kill also count as acknowledged; a torn last line does not.
     for line in lines.map_while(Result::ok) {
         last = take(line).filter(|number| *number == last + 1).unwrap_or(last);
     }
@@ -87,7 +88,7 @@ fn check(dir: &Path, acknowledged: u64) {
     for commit in oldest..=acknowledged {
         for row in 0..ROWS_PER_COMMIT {
             let record = store.read(KeyRef::new(0, &key(commit, row))).unwrap();
-            // The commit under way at the kill may be there as well.
+            // The commit in progress at the kill may also be present.
             let Some(View::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("{commit}: lost") };
             let value: u64 = std::str::from_utf8(value).unwrap().parse().unwrap();
             assert!(value >= commit, "acknowledged {commit}, found {value}");

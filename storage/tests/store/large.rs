@@ -1,4 +1,5 @@
-//! Large collections: who wants all of one at once is told if it is not in memory, and whoever names elements is given these.
+//! Tests of large collections. A read of the whole collection reports when it is not in memory, and a
+//! projection returns the named elements.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -9,7 +10,7 @@ use gyre_storage::{
 };
 
 const KEY: &[u8] = b"large";
-/// Collections with more elements are large.
+/// Collections with more elements than this are large.
 const LARGE: usize = 3;
 
 contract! {
@@ -97,7 +98,8 @@ fn a_part_is_the_same_from_memory_and_from_disk(disk: &Disk) {
     }
 }
 
-/// Two sides of a partition have made them of one key. Whoever lacks the string is sent it, whatever was asked for.
+/// The two sides of a partition wrote a string and a set to the same key. Every projection includes the whole
+/// string, so that a replica that lacks it receives it.
 fn a_long_string_that_hides_a_large_collection_is_whole(disk: &Disk) {
     let (store, value) = (open(disk), vec![b'x'; 3 << 20]);
     commit(&store, &[set(KEY, 1, &value)]);

@@ -1,5 +1,5 @@
-//! The laws of `apply`, on whole stores and random histories: rows may arrive in any order, more than once, in any
-//! batches, and every engine ends with the same records.
+//! The algebraic laws of `apply`, checked on whole stores with random histories. Rows may arrive in any
+//! order, repeatedly and in any batches, and every engine ends with the same records.
 
 use crate::common::{self, Disk, commit, live, set, state, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
@@ -9,16 +9,16 @@ use proptest::prelude::*;
 const KEYS: [&[u8]; 5] = [b"", b"a", b"aa", b"{a}b", b"\xff"];
 const VALUES: [&[u8]; 4] = [b"", b"1", b"27", b"text"];
 
-/// When everything that expires has expired.
+/// A time after every expiry.
 const LATE: UnixMillis = UnixMillis(10_000);
 
-/// A random row. Its version follows from its content, so that equal versions are the same row; but it may come swept, as
-/// it does from a replica that has swept it.
+/// A random row. Its version is derived from its content, so equal versions are the same row. It may be in
+/// swept form, as sent by a replica whose expiry sweeper has processed it.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (unswept_row(), any::<bool>()).prop_map(|(row, is_swept)| if is_swept { swept(row) } else { row })
 }
 
-/// `row` as a replica holds it that has swept it.
+/// `row` after the expiry sweeper has processed it.
 fn swept(row: Row<'static>) -> Row<'static> {
     match (row.expiry, row.body) {
         (Some(_), _) => Row { body: Body::Tombstone, ..row },
@@ -47,7 +47,7 @@ fn unswept_row() -> impl Strategy<Value = Row<'static>> {
     })
 }
 
-/// `set` without the values that ever expire.
+/// `set` without the values that have an expiry.
 fn without_expired(set: &[u8]) -> &'static [u8] {
     let set = SiblingSet::decode(set).unwrap();
     let mut swept = SiblingSet::default();
@@ -61,8 +61,8 @@ fn without_expired(set: &[u8]) -> &'static [u8] {
     Vec::leak(bytes)
 }
 
-/// The row of `actor`'s sibling cell at clock `hlc`, in a history in which everyone writes with what others have written
-/// until three ticks before, on bases that rise. Some values expire.
+/// The row of `actor`'s sibling cell at timestamp `hlc`. In this history, every actor has seen the others'
+/// writes up to three ticks earlier, and bases increase. Some values expire.
 fn siblings(plain: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
@@ -77,7 +77,7 @@ fn apply(store: &Store, rows: &[Row<'_>], cuts: usize) {
     }
 }
 
-/// Database, key, what trees hash of it, and what a reader sees late.
+/// The database, the key, its digest in the Merkle tree, and its value at `LATE`.
 type Late<'a> = (u8, &'a [u8], Option<u64>, Option<View<'a>>);
 
 fn late(state: &[(u8, Vec<u8>, Record)]) -> Vec<Late<'_>> {
@@ -87,7 +87,7 @@ fn late(state: &[(u8, Vec<u8>, Record)]) -> Vec<Late<'_>> {
         .collect()
 }
 
-/// Sweeps everything that ever expires, a few entries at a time.
+/// Sweeps every row that has an expiry, a few entries per step.
 fn sweep(store: &Store) {
     let mut pass = Some(SweepPass::default());
     while let Some(from) = pass {
@@ -95,7 +95,8 @@ fn sweep(store: &Store) {
     }
 }
 
-/// Reads must give what a scan gives, but for counter cells that the register has voided; and as many keys are counted.
+/// Checks that reads match a scan, except for counter cells superseded by the register, and that the key
+/// counts match too.
 fn reads_agree_with_the_scan(store: &Store) {
     let state = state(store);
     for db in 0..2 {
@@ -158,7 +159,7 @@ proptest! {
             part.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::of_row(row)))
         };
         let third = rows.len() / 3;
-        // The third has swept what the first has.
+        // The third record includes the rows of the first in swept form.
         let last: Vec<Row<'static>> =
             rows[2 * third..].iter().copied().chain(rows[..third].iter().copied().map(swept)).collect();
         let [a, b, c] = [&rows[..third], &rows[third..2 * third], &last].map(record);

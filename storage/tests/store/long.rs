@@ -1,4 +1,5 @@
-//! Strings that are stored in parts: nobody can tell, whatever order their rows come in and whatever is lost of them.
+//! Tests of long strings, which are stored in parts. The split is invisible to readers, in any order of
+//! arrival and if parts are lost.
 
 use crate::common::{Disk, commit, contract, delete, expiring, live, read, set};
 use gyre_storage::{Cell, KeyRef, Kind, PREFIX_END, Patch, Place, Row, Store, SweepPass, UnixMillis, View};
@@ -17,7 +18,7 @@ contract! {
     a_string_in_chunks_does_without_its_parts,
 }
 
-/// A string that shows where each of its bytes belongs.
+/// A string whose bytes depend on their position, so that misplaced parts are detected.
 fn long(seed: u64, bytes: usize) -> Vec<u8> {
     (0..bytes as u64).map(|at| (at.wrapping_mul(seed | 1) >> 7) as u8).collect()
 }
@@ -26,7 +27,7 @@ fn holds(store: &Store, key: &[u8], value: &[u8]) -> bool {
     read(store, key).view(NOW) == Some(View::Bytes(value))
 }
 
-/// Entries of the engine, parts included.
+/// The number of engine entries after a compaction, including parts.
 fn entries(store: &Store) -> u64 {
     store.compact().unwrap();
     store.stats().engine.rows_estimated
@@ -101,7 +102,7 @@ fn put(store: &Store, hlc: u64, elements: &[(Place, &[u8])]) {
     commit(store, &[Row { cell: Cell::Patch, ..set(b"k", hlc, &patch.into_bytes()) }]);
 }
 
-/// Two sides of a partition have made a string and a set of one key.
+/// The two sides of a partition wrote a string and a set to the same key.
 fn a_long_string_is_whole_beside_elements_that_it_hides(disk: &Disk) {
     let (store, value) = (disk.open(), long(1, 3 * PART_BYTES));
     commit(&store, &[set(b"k", 1, &value)]);

@@ -1,4 +1,5 @@
-//! What a store promises, on every engine: one program, since each links RocksDB.
+//! Tests of the store's guarantees on every engine. They share one binary, because each binary has to link
+//! RocksDB.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! What the engine holds in memory stays within bounds, whatever is written.
+//! The engine's memory use stays bounded under any write load.
 
 use crate::common::{commit, set};
 use gyre_storage::{Row, Store, StoreOptions};
@@ -13,7 +13,7 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
     let options =
         StoreOptions { row_cache_bytes: 0, memtable_bytes: MEMTABLE_BYTES, ..StoreOptions::new(dir.path()) };
     let store = Store::open(&options).unwrap();
-    // Does not compress, so that to flush it takes longer than to write it.
+    // Incompressible, so that flushing is slower than writing.
     let mut state = 1_u64;
     let mut values: Vec<u8> = Vec::with_capacity(BATCH_BYTES);
     while values.len() < BATCH_BYTES {
@@ -31,7 +31,7 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
         commit(&store, &rows);
         most = most.max(store.stats().engine.memtable_bytes);
     }
-    // Four flushes, and one batch that came when they were not full yet.
+    // Allow for four flushes, plus one batch admitted before the limit was reached.
     let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
     assert!(most <= bound, "{most} bytes in memtables, {bound} allowed");
 }

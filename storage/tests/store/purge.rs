@@ -1,4 +1,5 @@
-//! Purging: what is dead at a slot's horizon is hidden, then removed, and replicas that have and have not agree.
+//! Tests of tombstone GC. Keys that are dead at a slot's GC watermark are hidden and then removed, and
+//! replicas agree whether or not they have purged.
 
 use crate::common::{self, Disk, commit, contract, count, delete, expiring, read, set, state, version};
 use gyre_storage::siblings::PLAIN;
@@ -9,7 +10,7 @@ use gyre_storage::{
 };
 use proptest::prelude::*;
 
-/// Clocks of these tests count milliseconds.
+/// Converts milliseconds, the time unit of these tests, to a hybrid logical clock value.
 fn ms(ms: u64) -> u64 {
     ms << 16
 }
@@ -80,7 +81,7 @@ fn the_steps_hide_and_then_remove(disk: &Disk) {
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows, step.busy, step.next), (1, 2, 0, None));
     assert_eq!(keys_on_disk(&store), 1);
-    // A late repair brings the tombstone once more: it is hidden, and goes with the next pass.
+    // A late repair delivers the tombstone again. It is hidden, and the next pass removes it.
     commit(&store, &[delete(b"k", ms(6))]);
     assert!(read(&store, b"k").is_absent());
     assert_eq!(purge(&store, b"k").keys, 1);
@@ -164,7 +165,7 @@ fn counters_that_begin_at_nothing_live_beside_what_is_dead(disk: &Disk) {
     }
     assert_eq!(read(&purged, b"n"), read(&hiding, b"n"));
     assert_eq!(sum(&purged), sum(&hiding));
-    // A replica that lags shows a ghost, or nothing: the merge counts all the same.
+    // A lagging replica returns a purge marker or nothing. The merged record keeps the counter either way.
     let ghost = Record::of_row(&delete(b"n", ms(3))).without_dead(at(5));
     for lagging in [ghost, Record::ABSENT] {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
@@ -259,7 +260,8 @@ fn siblings_of_a_key_that_is_dead_live_wherever_it_is_hidden(disk: &Disk) {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
     raise(&hiding, &[b"k"], horizon(5, 0, 0));
-    // Whoever hides the deletion must not begin at nothing, where those that do not would take it for deleted.
+    // A replica that hides the tombstone must not start from the zero base, or replicas that still show it
+    // would treat the write as deleted.
     let ghost = read(&hiding, b"k");
     let base = ghost.sibling_state().base;
     assert!(ghost.is_ghost() && base > read(&showing, b"k").base());
@@ -268,7 +270,7 @@ fn siblings_of_a_key_that_is_dead_live_wherever_it_is_hidden(disk: &Disk) {
         commit(store, &[row]);
         assert_eq!(read(store, b"k").view(UnixMillis(0)), Some(View::Bytes(b"v")));
     }
-    // Where all hide it, one begins at nothing.
+    // Once all replicas hide it, a write starts from the zero base.
     let store = Disk::memory().open();
     commit(&store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     raise(&store, &[b"k"], horizon(5, 5, 0));
@@ -364,12 +366,12 @@ fn a_crash_brings_back_a_whole_key_or_nothing(disk: &Disk) {
     let store = disk.open();
     assert_eq!(store.purge_horizon(slot(b"a")), horizon(5, 5, 5), "horizons are synced");
     assert_eq!(keys_on_disk(&store), 1);
-    // Were only the tombstone gone, the value would be back.
+    // If only the tombstone had been removed, the value would be resurrected.
     store.compact().unwrap();
     assert!([b"a", b"b"].iter().all(|key| read(&store, *key).is_absent()));
 }
 
-/// A random row of one of a few keys of one slot. Its version follows from its content.
+/// A random row of one of a few keys in one slot. Its version is derived from its content.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     const KEYS: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
     (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
@@ -383,8 +385,8 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
             }
             1 => Row { body: Body::Value(b"7"), ..plain },
             actor => {
-                // One actor has never seen a register, the other ever newer ones: an actor's bases do not fall. (Those
-                // that nobody wrote are left out below.)
+                // One actor has never seen a register, and the other sees ever newer ones, since an actor's
+                // base never decreases. (Bases that were never written are filtered out below.)
                 let base = if actor == 2 { Version::ZERO } else { common::version(ms(time / 2), 4) };
                 Row { cell: Cell::Counter { actor }, body: Body::Counter { base, sum: time as i64 }, ..plain }
             }
@@ -395,7 +397,8 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Replicas that have the same rows up to the horizon stay equal, whoever purges when, whatever comes later.
+    /// Replicas with the same rows up to the GC watermark stay equal, regardless of when each purges and of
+    /// later writes.
     #[test]
     fn who_purges_when_makes_no_difference(
         rows in prop::collection::vec(any_row(), 1..25),
@@ -403,7 +406,7 @@ proptest! {
         order in any::<bool>(),
     ) {
         let keys: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
-        // Who counts on a register has seen it, and it was written.
+        // A counter can only be based on a register that was actually written.
         let is_known = |base: Version, key: &[u8]| {
             base == Version::ZERO
                 || rows.iter().any(|row| {
@@ -416,7 +419,7 @@ proptest! {
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
         let (old, new): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.version.hlc <= at(limit));
-        // Nobody counts any more on a register that is dead at the horizon.
+        // No new increment is based on a register that is dead at the GC watermark.
         let dead: Vec<Version> = keys.iter().filter_map(|key| {
             let of_key = old.iter().filter(|row| row.key.key == *key);
             let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::of_row(row)));

@@ -1,4 +1,5 @@
-//! Threads that commit, repair, read and scan at once: what was acknowledged before a read began is in its answer.
+//! Stress test with concurrent commits, repairs, reads and scans: a read reflects every write acknowledged
+//! before it started.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,7 +13,7 @@ const COMMITS: u64 = 3_000;
 struct Shared {
     store: Store,
     names: Vec<Vec<u8>>,
-    /// The greatest version acknowledged, by key.
+    /// The highest acknowledged version of each key.
     acknowledged: Vec<AtomicU64>,
     clock: AtomicU64,
     writers_left: AtomicU64,
@@ -37,7 +38,7 @@ fn write(shared: &Shared, seed: u64) {
         for _ in 0..=random.below(4) {
             let key = random.below(KEYS);
             let now = shared.clock.fetch_add(1, Ordering::SeqCst) + 1;
-            // Every third row is an old one that a repair brings.
+            // About every third row is an old one, as repair would deliver.
             let version = if random.below(3) == 0 { now.saturating_sub(500).max(1) } else { now };
             batch.push(&set(&shared.names[key], version, &version.to_be_bytes()));
             rows.push((key, version));
@@ -111,7 +112,7 @@ fn nothing_acknowledged_is_missed_with_a_roomy_cache() {
 
 #[test]
 fn nothing_acknowledged_is_missed_while_entries_are_evicted() {
-    // Three entries or so in each stripe.
+    // About three cache entries per stripe.
     stress(&Disk::memory(), 256 * 1_000);
 }
 

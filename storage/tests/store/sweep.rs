@@ -1,4 +1,4 @@
-//! What sweeping does to a store, on every engine.
+//! Tests of the expiry sweeper's effect on a store, on every engine.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -69,7 +69,7 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
     check(&store);
 }
 
-/// It is not this store's to sweep: others may have prolonged it.
+/// A store must not sweep an expired collection by itself: another replica may have extended its expiry.
 fn a_collection_that_has_expired_is_named_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
     let change = |key: &'static [u8], hlc: u64, at: Option<u64>| {
@@ -104,7 +104,7 @@ fn a_pass_goes_on_where_it_stopped(disk: &Disk) {
         let step = store.sweep(pass, NOW, 10).unwrap();
         assert_eq!(step.oldest, Some(UnixMillis([100, 102, 105][sizes.len()])));
         sizes.push(step.swept);
-        // What comes meanwhile and is due is for this pass or the next.
+        // A row that is inserted during a pass and has already expired is swept by this pass or the next.
         commit(&store, &[expiring(b"early", 50 + sizes.len() as u64, b"v", 1)]);
         match step.next {
             Some(next) => pass = next,
@@ -150,7 +150,7 @@ fn what_is_delivered_once_more_is_swept_once_more(disk: &Disk) {
         assert_eq!(sweep(&store).swept, 1);
         assert_eq!(read(&store, b"k"), swept(5, 900));
     }
-    // A replica that has swept it sends it swept.
+    // A replica that has swept the row sends it in swept form.
     commit(&store, &[row, Row { body: Body::Tombstone, ..row }]);
     assert_eq!(read(&store, b"k").view(NOW), None);
     let step = sweep(&store);
@@ -173,13 +173,13 @@ fn counters_on_a_swept_register_stay_void(disk: &Disk) {
     assert_eq!(read(&store, b"n").view(NOW), Some(View::Bytes(b"1")));
 }
 
-/// The row of `actor`'s sibling cell of key k: values of 100 bytes by event, with their expiries.
+/// The row of `actor`'s sibling cell of key k, with a 100-byte value for each (event, expiry).
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
     let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)
 }
 
-/// The events of the values that a record holds, and whether each was swept.
+/// The event of each sibling in the record, and whether it was swept.
 fn held(record: &Record) -> Vec<(u64, bool)> {
     let set = record.sibling_state().set;
     set.siblings().iter().map(|sibling| (sibling.dot.event, sibling.is_swept)).collect()
@@ -199,7 +199,7 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
         let record = read(store, b"k");
         assert_eq!(held(&record), expected);
         assert_eq!(record.siblings(NOW), shown, "what was shown is shown");
-        // A reader whose clock is far behind is not shown an empty value.
+        // A reader whose clock is far behind must not see a swept sibling as an empty value.
         let swept = expected.iter().filter(|(_, is_swept)| *is_swept).count();
         assert_eq!(record.siblings(UnixMillis(0)).len(), expected.len() - swept);
         assert_eq!((record.digest(), store.tree_sums(&[PrefixRange::ALL]).unwrap()), (digest, sums.clone()));
@@ -226,13 +226,13 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
 
 fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
-    // Neither has seen what the other has; a third row of the second actor is superseded.
+    // The two actors' rows are concurrent. A third row, of the second actor, is superseded.
     let rows = [siblings(7, 5, &[(1, Some(300)), (2, Some(900))]), siblings(8, 6, &[(3, Some(300))])];
     commit(&one, &rows);
     commit(&one, &[siblings(8, 4, &[(3, Some(200))])]);
     commit(&other, &[rows[1]]);
     assert_eq!(other.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap().swept, 1);
-    // It comes half swept, from a replica that was at it.
+    // The row arrives partly swept, from a replica that has swept only its first value.
     let third = Disk::memory().open();
     commit(&third, &rows[..1]);
     third.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap();
@@ -262,14 +262,15 @@ fn replicas_agree_byte_for_byte_without_talking(disk: &Disk) {
     let rows = [expiring(b"a", 5, b"x", 100), expiring(b"b", 6, b"y", 200), set(b"a", 4, b"z")];
     commit(&one, &rows);
     sweep(&one);
-    // The other one gets what the first has swept in place of the value, or late, or twice.
+    // The other replica receives the swept form in place of the value, and rows late or twice.
     commit(&other, &[Row { body: Body::Tombstone, ..rows[0] }, rows[2]]);
     commit(&other, &[rows[1], rows[0]]);
     sweep(&other);
     assert_eq!(state(&one), state(&other));
 }
 
-/// Writers and redelivery beside the sweeper: in the end every expired value is swept and every live one is there.
+/// With writes and redelivery concurrent to the sweeper, every expired value ends up swept and every live
+/// value is kept.
 fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     const KEYS: u64 = 40;
     let store = disk.open();
@@ -322,7 +323,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     }
 }
 
-/// Every other row has expired.
+/// A row that has expired if `hlc` is even.
 fn row_of(key: &[u8], hlc: u64) -> Row<'_> {
     expiring(key, hlc, b"some value", if hlc.is_multiple_of(2) { 500 } else { 5_000 })
 }
@@ -350,7 +351,7 @@ fn a_poisoned_store_sweeps_nothing(disk: &Disk) {
     assert_eq!(disk.open().sweep(SweepPass::default(), NOW, 10).unwrap().swept, 1);
 }
 
-/// Whether the bytes of expired values are given back, and the index with them: on a real disk, after a compaction.
+/// On a real disk, compaction reclaims the space of expired values and of their index entries.
 #[cfg(feature = "rocksdb")]
 #[test]
 fn space_comes_back_after_compaction() {

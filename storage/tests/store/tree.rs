@@ -1,4 +1,4 @@
-//! Merkle trees: on each engine they equal what hashing everything anew gives, whatever happened before.
+//! Tests of the Merkle trees: on every engine and after any history, they equal a full recomputation.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -132,7 +132,7 @@ fn void_counters_and_flushed_rows_do_not_count(disk: &Disk) {
     let before = total(&other);
     commit(&store, &[count(b"n", 3, 8, version(4, 1), 7)]);
     assert_eq!(total(&store), before, "a cell on an older base is void");
-    // A cell that came after the flush, and counts on a base from before it.
+    // A counter cell written after the flush, with a base from before it.
     commit(&store, &[count(b"alone", 3, 21, version(4, 1), 7)]);
     for replica in [&store, &other] {
         replica.set_horizons(&[version(20, 1)]).unwrap();
@@ -292,17 +292,17 @@ fn trees_survive_reopening_without_hashing(disk: &Disk) {
     assert_eq!(store.tree_stats().segments_hashed, 1);
 }
 
-/// Something that happens to a store.
+/// An event in the history of a store.
 #[derive(Clone, Debug)]
 enum Event {
     Commit(Vec<Row<'static>>),
-    /// As a hinted write, and the forgetting of the key once the hint is gone.
+    /// A hinted write, and the deletion of the key's rows once the hint is gone.
     HintAndForget(Row<'static>, bool),
     Horizon(u8, u64),
     Refresh(usize),
     Sums(PrefixRange),
     Compact,
-    /// The process is killed; on a pretended disk power fails, and so many of the batches not synced survive.
+    /// The process is killed. On an in-memory disk power fails too, and this many unsynced batches survive.
     Crash(usize),
     Sync,
 }
@@ -313,7 +313,7 @@ fn any_key() -> impl Strategy<Value = KeyRef<'static>> {
     (0..2u8, 0..KEYS.len()).prop_map(|(db, key)| KeyRef::new(db, KEYS[key]))
 }
 
-/// A random row. Its version follows from its content, so that equal versions are the same row.
+/// A random row. Its version is derived from its content, so equal versions are the same row.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (any_key(), 0..4u64, 0..12u64, 0..3u64).prop_map(|(key, kind, hlc, node)| {
         let expiry = (hlc % 3 == 0 && kind == 1).then_some(UnixMillis(hlc * 100));
@@ -441,7 +441,8 @@ proptest! {
     }
 }
 
-/// Threads that commit, forget and flush while others hash; afterwards, and after reopening, nothing is missed.
+/// Some threads commit, delete and flush while others hash. The trees must miss no row afterward, nor after
+/// reopening.
 fn stress(disk: &Disk) {
     const COMMITS: u64 = 1_500;
     let store = disk.open();

@@ -1,9 +1,10 @@
-//! Exchanging the files of a closed database for those of a copy: whenever the process ends, one of them is whole.
+//! Crash-safe replacement of a closed database's files with those of a copy: after a crash at any point, one
+//! of the two is complete.
 //!
 //! ```text
-//! mending/   scratch, of no use to another process
-//! mended/    the copy is whole: all files beside it are to be removed
-//! moving/    they are: its files are to be moved up
+//! mending/   scratch directory; a later process discards it
+//! mended/    the copy is complete; the old files in the parent directory must be removed
+//! moving/    the old files are removed; these files must be moved to the parent directory
 //! ```
 
 use std::fs::{self, File};
@@ -26,13 +27,14 @@ pub(super) fn clear(dir: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Puts the database in `copy`, which is on stable storage, in the place of the one in `dir`. After an error in the first step
-/// that one is as it was; [`settle`] takes the others.
+/// Commits to replacing the database in `dir` with the one in `copy`, which must be on stable storage. If
+/// this first step fails, `dir` is unchanged. [`settle`] performs the remaining steps.
 pub(super) fn begin(dir: &Path, copy: &Path) -> Result<(), StorageError> {
     fs::rename(copy, dir.join(WHOLE)).map_err(|error| unusable(copy, &error))
 }
 
-/// Ends an exchange that has begun, in this process or in one that was killed. Before that `dir` must not be opened.
+/// Completes a replacement begun by this process or by one that was killed. Must be called before `dir` is
+/// opened.
 pub(super) fn settle(dir: &Path) -> Result<(), StorageError> {
     finish(dir).map_err(|error| unusable(dir, &error))
 }
@@ -84,7 +86,7 @@ mod tests {
         names
     }
 
-    /// Of each step a crash may leave any part done.
+    /// A crash may leave any step partly done.
     #[test]
     fn an_exchange_is_ended_wherever_it_was_cut_short() {
         let (old, new) = (["1", "2", "3"], ["2", "3", "4"]);

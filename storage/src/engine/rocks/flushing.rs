@@ -1,9 +1,9 @@
-//! Waiting for flushes, which RocksDB may forget.
+//! Workaround for flush requests that RocksDB loses.
 //!
-//! With `min_write_buffer_number_to_merge` above one it forgets a flush that is asked for while another one, of earlier
-//! memtables, is just syncing the closed files of the log: the other takes the request for its own
-//! (`MemTableList::PickMemtablesToFlush`) but does not write the memtables that came since, which then wait until there are
-//! enough to merge. Whoever waits for them, waits for ever if nobody else writes.
+//! With `min_write_buffer_number_to_merge` above one, RocksDB loses a flush request that arrives while a
+//! flush of earlier memtables is syncing the closed log files. The running flush consumes the request
+//! (`MemTableList::PickMemtablesToFlush`) but does not write the newer memtables, which then stay until there
+//! are enough to merge. If no more writes arrive, a thread that waits for the flush blocks forever.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -13,14 +13,15 @@ use rocksdb::{DB, FlushOptions, properties};
 
 use super::integer;
 
-/// After so long it is seen to that a flush is under way, then after twice as long, and so on: what takes long, a compaction,
-/// is no reason to flush what others write meanwhile in small pieces.
+/// Delay before the first check for a lost flush. It doubles after each check, so that a long operation such
+/// as a compaction does not cause concurrent writes to be flushed in small pieces.
 const FIRST_LOOK_AFTER: Duration = Duration::from_millis(100);
 
-/// Does `work`, which waits until the rows' memtables are flushed, and meanwhile asks again for a flush that is forgotten.
+/// Runs `work`, which waits for a flush of the row memtables, while a watchdog thread repeats any lost flush
+/// request.
 pub(super) fn flushing<T>(db: &DB, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
-        // Dropped when the work has ended, however it ends.
+        // Dropped when `work` returns or unwinds.
         let (_at_work, has_ended) = mpsc::channel::<()>();
         let watch = move || {
             let mut pause = FIRST_LOOK_AFTER;
@@ -31,13 +32,13 @@ pub(super) fn flushing<T>(db: &DB, work: impl FnOnce() -> T) -> T {
                 pause *= 2;
             }
         };
-        // A machine that has no thread left gets by without.
+        // If no thread can be spawned, run without the watchdog.
         let _ = thread::Builder::new().name("gyre-flushing".into()).spawn_scoped(scope, watch);
         work()
     })
 }
 
-/// Memtables wait, and nothing that would flush them is under way.
+/// Whether immutable memtables exist although no flush is pending or running.
 fn is_forgotten(db: &DB) -> bool {
     integer(db, properties::NUM_IMMUTABLE_MEM_TABLE) > 0
         && integer(db, properties::MEM_TABLE_FLUSH_PENDING) == 0
@@ -47,7 +48,7 @@ fn is_forgotten(db: &DB) -> bool {
 fn ask(db: &DB) {
     let mut options = FlushOptions::default();
     options.set_wait(false);
-    // Whoever waits is told of an error as well.
+    // The waiting thread receives the error as well.
     let _ = db.flush_opt(&options);
 }
 
@@ -60,7 +61,8 @@ mod tests {
     use super::*;
     use rocksdb::Options;
 
-    /// Memtables that are too few to be merged are what a forgotten flush leaves: nobody flushes them unasked.
+    /// Reproduces the state after a lost flush: too few immutable memtables to merge, so RocksDB does not
+    /// flush them by itself.
     #[test]
     fn a_forgotten_flush_is_asked_for_again() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,10 +1,11 @@
-//! Iterators that are kept between reads.
+//! A pool of iterators that are reused across reads.
 //!
-//! Making an iterator allocates one for each memtable and file, 2 to 3 µs; bringing one up to date that nobody has
-//! flushed or compacted under is a tenth of it. So threads that read keys keep an iterator.
+//! Creating an iterator allocates a child iterator for each memtable and file, which takes 2 to 3 µs.
+//! Refreshing one takes a tenth of that if no flush or compaction has happened since. So each reading thread
+//! keeps an iterator.
 //!
-//! A kept iterator holds on to the memtables and files of its version of the database: [`KeptIterators::release`],
-//! called now and then, lets go of those that nobody has used since the last time.
+//! A pooled iterator pins the memtables and files of its database version. [`KeptIterators::release`] is
+//! called periodically and drops the iterators that were not used since the previous call.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use self_cell::self_cell;
 use crate::engine::Tier;
 use crate::error::StorageError;
 
-/// Threads that find a place of their own; more share places, and make an iterator when theirs is in use.
+/// Size of the pool. Additional threads share entries, and create a temporary iterator when theirs is in use.
 const PLACES: usize = 16;
 
 self_cell!(
@@ -53,7 +54,7 @@ impl KeptIterators {
         KeptIterators { places: Default::default(), tier }
     }
 
-    /// Lends `work` an iterator that sees every write finished before.
+    /// Calls `work` with an iterator that sees every completed write.
     pub(super) fn with<R>(
         &self,
         db: &Arc<DB>,
@@ -68,7 +69,7 @@ impl KeptIterators {
             return work(&mut db.raw_iterator_opt(options(self.tier)));
         };
         place.is_used = true;
-        // A database that is only read knows no refreshing.
+        // A read-only database does not support refreshing.
         let refreshed = place.kept.take().and_then(|mut kept| {
             kept.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(kept)
         });
@@ -79,7 +80,7 @@ impl KeptIterators {
         result
     }
 
-    /// Drops all iterators. The database is not read meanwhile.
+    /// Drops all iterators. No read may be in progress.
     pub(super) fn close(&self) {
         for place in &self.places {
             place.lock().kept = None;
@@ -96,7 +97,7 @@ impl KeptIterators {
     }
 }
 
-/// How the rows of one key are read.
+/// The options for reading the rows of one key.
 pub(super) fn options(tier: Tier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_prefix_same_as_start(true);

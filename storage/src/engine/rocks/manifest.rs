@@ -1,8 +1,9 @@
-//! One kind of damage to the manifest that RocksDB does not notice.
+//! Detects a kind of manifest corruption that RocksDB misses.
 //!
-//! A record whose length reaches beyond the file is taken for one that a crash has torn. If only the length is damaged, all later records are lost
-//! without a word, and the tables that they name are deleted. The two can be told apart: only a whole record matches its checksum somewhere.
-//! The layout is that of RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
+//! RocksDB treats a record whose length extends past the end of the file as a torn write. If only the length
+//! field is corrupt, it silently drops all later records and deletes the SST files that they name. The two
+//! cases are distinguishable: only a complete record has a prefix that matches its checksum. The layout is
+//! defined in RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
 
 use std::fs;
 use std::path::Path;
@@ -14,11 +15,11 @@ use crate::error::StorageError;
 const BLOCK_BYTES: usize = 32 << 10;
 static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
-/// Looks at the manifest of the database in `dir`. What cannot be read is left to RocksDB.
+/// Checks the manifest of the database in `dir`. Read errors are left for RocksDB to report.
 pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     let name = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
     let manifest = fs::read(dir.join(name.trim())).unwrap_or_default();
-    // In other blocks it is noticed.
+    // RocksDB detects this corruption in all blocks but the last.
     let mut rest = manifest.chunks(BLOCK_BYTES).next_back().unwrap_or_default();
     while let Some((&[a, b, c, d, low, high], record)) = rest.split_first_chunk() {
         match record.get(1 + usize::from(u16::from_le_bytes([low, high]))..) {
@@ -32,7 +33,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Whether some beginning of `bytes` has the `checksum`, which is masked as in `util/crc32c.h`.
+/// Whether some prefix of `bytes` matches `checksum`, which is masked as in `util/crc32c.h`.
 fn begins_with_record(bytes: &[u8], checksum: u32) -> bool {
     let mut digest = CRC32C.digest();
     bytes.iter().any(|byte| {

@@ -1,18 +1,18 @@
-//! The memtable of the rows, `storage/memtable/rows.cc`, as an option of RocksDB.
+//! RocksDB options that select the custom row memtable, `storage/memtable/rows.cc`.
 
 use rocksdb::Options;
 
-/// A bucket for so many bytes: about one for a small row.
+/// Memtable bytes per bucket: about one bucket per small row.
 const BUCKET_BYTES: usize = 256;
 
-/// Options whose memtable, of so many `bytes`, is the one of `storage/memtable/rows.cc`. The database must not allow
-/// concurrent writes to memtables.
+/// Options for the memtable of `storage/memtable/rows.cc`, sized for `bytes`. The database must not allow
+/// concurrent memtable writes.
 ///
-/// It needs keys that begin with four evenly spread bytes; any others are kept in order as well, at the price of a skip
-/// list.
+/// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
+/// other keys correctly, at the cost of a skip list.
 #[expect(clippy::expect_used, reason = "what is linked into the program is there")]
 pub(super) fn in_buckets(bytes: usize) -> Options {
-    // Rounded up to a power of two there.
+    // The memtable rounds this up to a power of two.
     let buckets = bytes / BUCKET_BYTES;
     Options::default()
         .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={buckets}}}"))
@@ -50,7 +50,7 @@ mod tests {
         iterator.item().map(|(key, value)| (key.to_vec(), value.to_vec()))
     }
 
-    /// All entries, from the first to the last and back again.
+    /// All entries, iterated forward and backward.
     fn both_ways(db: &DB) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
         let mut iterator = db.raw_iterator();
         let mut forward = Vec::new();
@@ -82,7 +82,7 @@ mod tests {
         );
     }
 
-    /// A few positions, near each other and far apart, so that buckets hold one entry, many, or none.
+    /// A few clustered and scattered positions, so that buckets hold zero, one or many entries.
     fn any_key() -> impl Strategy<Value = Vec<u8>> {
         let position = prop_oneof![
             6 => Just(0x4000_0000_u32),
@@ -95,7 +95,7 @@ mod tests {
         prop_oneof![
             9 => long.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
             1 => prop::collection::vec(any::<u8>(), 0..4),
-            // Around the length that takes a second byte.
+            // Lengths around the point where the varint needs a second byte.
             1 => (0..4_u8, 114..118_usize).prop_map(|(byte, count)| [vec![0x40, 0, 0, 0], vec![byte; count]].concat()),
         ]
     }
@@ -138,7 +138,8 @@ mod tests {
     const WRITERS: u32 = 4;
     const KEYS_EACH: u32 = 50_000;
 
-    /// Half of the keys share a bucket, which becomes a skip list under the reader's eyes; the others are spread.
+    /// Half of the keys share a bucket, which becomes a skip list during concurrent reads. The others are
+    /// scattered.
     fn key_of(writer: u32, number: u32) -> Vec<u8> {
         let mixed = (number * WRITERS + writer).wrapping_mul(0x9e37_79b1);
         let position = if number.is_multiple_of(2) { 7 } else { mixed };

@@ -1,14 +1,17 @@
-//! Mending: a copy of all that can be read takes the place of a database in which a block did not match its checksum.
+//! Salvage: replaces a database that has a block checksum mismatch with a copy of all readable data.
 //!
-//! RocksDB answers reads of such a block with an error and has no way to drop its file: only a compaction drops files, and it
-//! reads them. So a new database is made beside the damaged one, which is read and written meanwhile:
+//! RocksDB fails reads of such a block and cannot drop its file, because only compactions drop files, and
+//! they read them first. So a new database is built next to the corrupt one, which continues to serve reads
+//! and writes:
 //!
-//! 1. Documents and hints are copied whole, or nothing is mended. Of the rows whatever can be read is copied; between them are
-//!    *gaps*. What follows from rows, the expiry index and trees, is made anew.
-//! 2. If other nodes have the rows, nothing stays in a gap: what is left there may be older than what was lost. Else what other
-//!    files have there is taken from a checkpoint that RocksDB's repair has rid of those it cannot read.
-//! 3. What was written since stands in the log, and is written to the copy, too. The last of it nobody reads or writes; then the
-//!    files are exchanged ([`exchange`]).
+//! 1. Metadata records, hints and the transaction log are copied completely, or the salvage fails. All
+//!    readable rows are copied; the unreadable ranges are *gaps*. Derived data (the expiry index and the
+//!    Merkle trees) is rebuilt.
+//! 2. If other replicas have the rows, gaps are left empty, because the surviving rows may be older than the
+//!    lost ones. Otherwise, gaps are filled from a checkpoint from which RocksDB's repair has removed the
+//!    unreadable files.
+//! 3. Writes made in the meantime are replayed from the write-ahead log into the copy. Reads and writes are
+//!    blocked during the final replay, and then the files are swapped ([`exchange`]).
 
 use std::fs;
 use std::path::Path;
@@ -29,25 +32,25 @@ use crate::key::KeyRef;
 use crate::scan::PREFIX_END;
 use crate::tree::PrefixRange;
 
-/// Where in the scratch directory the new database is made, and where others are repaired.
+/// Subdirectories of the scratch directory, for the new database and for the repaired checkpoint.
 const COPY: &str = "copy";
 const REST: &str = "rest";
-/// Entries are written in batches of so many bytes, about.
+/// Approximate size of the batches in which entries are copied.
 const BATCH_BYTES: usize = 256 << 10;
-/// How often the log is followed before all others must wait: each time there is less left.
+/// Number of log replay passes before the final, blocking one. Each pass has less to replay.
 const PASSES: usize = 3;
 
-/// A database on its way to take the place of a damaged one.
+/// The replacement for a corrupt database, while it is being built.
 struct Copy {
     damaged: Arc<DB>,
     fresh: DB,
-    /// Up to which sequence number the log was followed.
+    /// The last sequence number replayed from the log.
     followed: u64,
     options: WriteOptions,
 }
 
 impl Rocks {
-    /// [`Engine::mend`].
+    /// Implements [`Engine::mend`].
     pub(super) fn mend_by_copy(
         &self,
         has_replicas: bool,
@@ -59,16 +62,16 @@ impl Rocks {
         if self.space().free < needed {
             return Err(StorageError::Full { what: format!("no room for a copy of {} MiB", needed >> 20) });
         }
-        // One that meets the damage would stop all writes.
+        // A compaction that hits the corruption would stop all writes.
         damaged.set_options(&[("disable_auto_compactions", "true")]).map_err(failed)?;
-        // The log must not lose what was not followed yet.
+        // Retain the log files until they have been replayed.
         damaged.disable_file_deletions().map_err(failed)?;
         let still_open = Arc::downgrade(&damaged);
         let result = self.copy(damaged, has_replicas).and_then(|(copy, gaps)| {
             let mut copy = Some(copy);
             finish(&gaps, &mut |last| copy.take().map_or(Ok(()), |copy| self.exchange(copy, last)))
         });
-        // What is not removed here is by the next process.
+        // If this cleanup fails, the next process completes it.
         if let Some(damaged) = still_open.upgrade() {
             let _ = damaged.enable_file_deletions();
         }
@@ -76,7 +79,7 @@ impl Rocks {
         result
     }
 
-    /// Makes the copy, and answers the gaps.
+    /// Builds the copy, and returns it with the gaps.
     fn copy(&self, damaged: Arc<DB>, has_replicas: bool) -> Result<(Copy, Vec<PrefixRange>), StorageError> {
         exchange::clear(&self.dir)?;
         let scratch = self.dir.join(SCRATCH);
@@ -99,7 +102,7 @@ impl Rocks {
         Ok((copy, gaps))
     }
 
-    /// Puts `copy`, with `last`, in the place of the database. Reads and writes wait for that.
+    /// Writes `last` to `copy`, and replaces the database with it. Blocks reads and writes.
     fn exchange(&self, mut copy: Copy, last: &mut Batch) -> Result<(), StorageError> {
         let mut open = self.open.write();
         copy.follow()?;
@@ -118,7 +121,7 @@ impl Rocks {
 }
 
 impl Copy {
-    /// Copies all of `which`, or fails.
+    /// Copies the whole column family `which`, or fails.
     fn take_whole(&self, which: Family) -> Result<(), StorageError> {
         let mut entries = self.damaged.raw_iterator_cf(&family(&self.damaged, which)?);
         let mut batch = Batch::default();
@@ -132,7 +135,7 @@ impl Copy {
         self.write(&mut batch, 0)
     }
 
-    /// Copies the rows of `from` in `range` that can be read, with their entries in the expiry index. Answers the gaps.
+    /// Copies the readable rows of `from` in `range`, with their expiry index entries. Returns the gaps.
     fn take_rows(&self, from: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
         let mut batch = Batch::default();
         let gaps = each_readable(from, range, |key, value| {
@@ -146,20 +149,21 @@ impl Copy {
         Ok(gaps)
     }
 
-    /// Removes the keys that `gaps` have cut into: a string that lacks a part would never be asked for again.
+    /// Removes the partly copied keys at the start of each gap. Otherwise a string with a missing part would
+    /// never be repaired.
     fn cut_off(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
         gaps.iter().for_each(|gap| batch.delete_range(start_of(gap.from), start_of(gap.from + 1)));
         self.fresh.write_opt(batch, &self.options).map_err(failed)
     }
 
-    /// So that there is little to do when it is opened.
+    /// Flushes the copy, so that opening it has little log to recover.
     fn flush(&self) -> Result<(), StorageError> {
         let flush = |which| self.fresh.flush_cf(&family(&self.fresh, which)?).map_err(failed);
         flushing(&self.fresh, || Family::ALL.into_iter().try_for_each(flush))
     }
 
-    /// Writes what the log of the damaged database has by now.
+    /// Replays the corrupt database's log into the copy, up to its current end.
     fn follow(&mut self) -> Result<(), StorageError> {
         let end = self.damaged.latest_sequence_number();
         while self.followed < end {
@@ -179,7 +183,7 @@ impl Copy {
         Ok(())
     }
 
-    /// Writes `batch` and clears it, if it has so many bytes.
+    /// Writes and clears `batch` if it has at least `bytes_min` bytes.
     fn write(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
         if batch.is_empty() || batch.bytes() < bytes_min {
             return Ok(());
@@ -190,7 +194,7 @@ impl Copy {
     }
 }
 
-/// What the files of `db` hold that can be read to their ends, in a database made in `dir`.
+/// Creates a database in `dir` from those files of `db` that are fully readable.
 fn repaired(db: &DB, dir: &Path) -> Result<DB, StorageError> {
     let checkpoint = Checkpoint::new(db).map_err(failed)?;
     flushing(db, || checkpoint.create_checkpoint(dir)).map_err(failed)?;
@@ -199,7 +203,7 @@ fn repaired(db: &DB, dir: &Path) -> Result<DB, StorageError> {
     DB::open_for_read_only(&options, dir, false).map_err(failed)
 }
 
-/// The entry of a row in the expiry index, if it has one.
+/// The row's key in the expiry index, if it needs an entry.
 fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let (parts, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
     let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
@@ -209,8 +213,8 @@ fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     Some(entry)
 }
 
-/// Shows every row in `range` that can be read. Answers the gaps: ranges that hold the prefix of every row that cannot. Keys that
-/// have the first prefix of a gap may have been shown in part.
+/// Visits every readable row in `range`. Returns the gaps: ranges that cover the prefixes of all unreadable
+/// rows. Keys with the first prefix of a gap may have been visited partly.
 fn each_readable(
     db: &DB,
     range: PrefixRange,
@@ -237,14 +241,14 @@ fn each_readable(
     Ok(gaps)
 }
 
-/// The first prefix behind `at` from which on rows can be read again; [`PREFIX_END`] if there is none.
+/// The first prefix after `at` at which rows are readable again; [`PREFIX_END`] if there is none.
 fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
     let is_readable = |prefix| is_sound(&rows_from(db, prefix));
     let mut width = 1;
     while at + width < PREFIX_END && !is_readable(at + width)? {
         width *= 2;
     }
-    // It ends in the last half.
+    // The gap ends within the last doubling: binary search there.
     let (mut within, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
     while end - within > 1 {
         let middle = within.midpoint(end);
@@ -257,7 +261,8 @@ fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
     Ok(end)
 }
 
-/// The rows from `prefix` on. To be used up to the first error: what is sought after one may fail for no reason.
+/// An iterator over the rows from `prefix` on. Discard it after the first error, because later seeks may fail
+/// spuriously.
 fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -267,7 +272,7 @@ fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     rows
 }
 
-/// Whether no damage was met where `rows` was sent.
+/// Whether `rows` has not hit corruption.
 fn is_sound(rows: &DBRawIterator<'_>) -> Result<bool, StorageError> {
     match rows.status() {
         Ok(()) => Ok(true),
@@ -280,8 +285,8 @@ fn prefix_of(row_key: &[u8]) -> u64 {
     row_key.first_chunk::<PREFIX_BYTES>().map_or(0, |prefix| u64::from(u32::from_be_bytes(*prefix)))
 }
 
-/// No row of `prefix` or a later one comes before this, and no other behind it.
+/// The boundary key: rows with `prefix` or a greater one sort at or after it, and all others before it.
 fn start_of(prefix: u64) -> Vec<u8> {
-    // Longer than any row key has such bytes at its start.
+    // No row key begins with this many `0xff` bytes.
     u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
 }

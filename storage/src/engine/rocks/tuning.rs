@@ -1,4 +1,4 @@
-//! How RocksDB is set up. Figures behind the choices: `docs/decisions` and `storage/benches`.
+//! RocksDB configuration. See `docs/decisions` and `storage/benches` for the measurements behind it.
 
 use std::ffi::CStr;
 
@@ -15,35 +15,38 @@ use crate::horizon::Horizons;
 use crate::options::{Memtable, StoreOptions};
 use crate::superseded::Superseded;
 
-/// Bits of bloom filter per key: about one false positive in a thousand. A false positive sends the read of an absent key
-/// to the disk, and a read passes several files; with ten bits one INCR of a new counter in fifteen went there.
+/// Bloom filter bits per key, for a false positive rate of about 0.1%. A false positive costs a disk read for
+/// an absent key, and a read checks several files. With 10 bits, one in fifteen INCRs of a new counter read
+/// the disk.
 const BLOOM_BITS: f64 = 15.0;
-/// Memtables of rarely written families.
+/// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
-/// The memtable of the rows is made of up to so many small ones, merged when they are flushed: an insert finds its place in
-/// what the processor's cache holds, and the file that comes out is as large as if it were one. Each part begins a file of
-/// the log.
+/// Maximum number of small memtables that make up the row write buffer. They are merged when flushed, so an
+/// insert searches a structure that fits in the CPU cache, while the SST file is as large as with a single
+/// memtable. Each part starts a new log file.
 const MEMTABLE_PARTS_MAX: usize = 32;
-/// A part is no smaller than this.
+/// Minimum size of one of these small memtables.
 const MEMTABLE_PART_BYTES_MIN: usize = 1 << 20;
-/// Memtables of rows, in multiples of a flush, that may wait before writes stop.
+/// Size of the unflushed row memtables at which writes stop, in multiples of the flush size.
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;
-/// Level-0 files before they are merged, before writes slow down, and before they stop. Each merge rewrites a level as large
-/// as these files, or all of small data; a read that must pass them looks at one filter for each.
+/// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. Each
+/// compaction rewrites a level as large as these files, or all of a small data set. A read checks one Bloom
+/// filter per file.
 const LEVEL0_FILES: [i32; 3] = [8, 24, 48];
-/// The share of a memtable that its filter takes: about 20 bits per row of 100 bytes.
+/// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
 const MEMTABLE_BLOOM_SHARE: f64 = 0.02;
-/// A file of the expiry index is compacted if, of so many entries in a row, so many are deletions.
+/// An expiry index file is compacted if `DELETIONS_WINDOW` consecutive entries include `DELETIONS_TRIGGER`
+/// deletions.
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
-/// Level 0 and the first level below it, which small data lives in and each merge rewrites; then the larger ones, where data
-/// comes to rest and space counts more than time.
+/// LZ4 for level 0 and the base level, which hold small data sets and are rewritten by every compaction. Zstd
+/// for the larger levels, where data stays longer and space matters more than CPU time.
 const COMPRESSION: [DBCompressionType; 3] =
     [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
-/// Bytes after which the kernel is asked to write dirty pages out, so that a sync does not find gigabytes.
+/// Interval in bytes for starting writeback of dirty pages, so that a sync does not have gigabytes to write.
 const SYNC_STEP_BYTES: u64 = 1 << 20;
-/// RocksDB's own text log.
+/// Limits for RocksDB's info log.
 const LOG_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 
@@ -90,17 +93,18 @@ impl Tuned {
         options
             .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
         options.set_target_file_size_base(self.memtable_bytes as u64);
-        // The position prefix (slot and 18 bits of the key's hash) is nearly unique per key, and of fixed length:
-        // a filter on it works like one on whole keys without calling back into Rust.
+        // The position prefix (slot and 18 bits of the key's hash) has a fixed length and is nearly unique
+        // per key. So a prefix filter works like a whole-key filter, without a callback into Rust.
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
-        // Most first touches of a key find that it is not there: the filter spares them the walk along a bucket.
+        // Most first accesses to a key find it absent. The filter saves them the scan of a bucket.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_SHARE);
         options.set_compaction_filter_factory(FilterFactory(self.horizons.clone()));
         options
     }
 
-    /// The expiry index is a queue: entries go at the front as fast as they came at the back. What has gone would be
-    /// stepped over by every pass until it is compacted, so files with many deletions in a row are compacted soon.
+    /// The expiry index is a queue: entries are deleted at the front as fast as they are added at the back.
+    /// Every pass must skip the deleted entries until they are compacted, so files with dense deletions are
+    /// compacted early.
     fn expiry(&self) -> Options {
         let mut options = self.small();
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
@@ -113,7 +117,7 @@ impl Tuned {
         options
     }
 
-    /// `options` with what all families have.
+    /// Adds the settings shared by all column families to `options`.
     fn common(&self, mut options: Options) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
@@ -140,11 +144,11 @@ fn database(options: &StoreOptions) -> Options {
     database.create_missing_column_families(true);
     database.set_max_background_jobs(count(options.background_jobs.max(2)));
     database.set_max_open_files(count(options.open_tables_max));
-    // Our own memtable has one writer at a time.
+    // The custom memtable supports only one writer at a time.
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
-    // What a killed process or a power failure may leave torn is the log's tail; anything else is damage.
+    // A crash or power failure can tear only the tail of the log. Any other invalid record is corruption.
     database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // A family that is hardly written must not keep old logs alive for ever.
+    // A rarely written column family must not pin old log files forever.
     database.set_max_total_wal_size(options.memtable_bytes as u64 * 6);
     database.set_bytes_per_sync(SYNC_STEP_BYTES);
     database.set_max_log_file_size(LOG_BYTES_MAX);
@@ -156,7 +160,7 @@ fn count(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
-/// Makes a filter for each compaction, with the horizons then in force.
+/// Creates a filter for each compaction, with the flush versions current at that time.
 struct FilterFactory(Horizons);
 
 impl CompactionFilterFactory for FilterFactory {

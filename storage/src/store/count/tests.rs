@@ -1,4 +1,4 @@
-//! What is counted without reading, what is counted anew, and that both are right.
+//! Tests of incremental key counts and of recounts.
 
 use proptest::prelude::*;
 
@@ -51,7 +51,7 @@ fn what_memory_knows_is_counted_without_reading_a_row() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 8 << 20);
     let reads = disk.rows_read();
-    // One by one: of keys that are written at once and are neighbours in the cache it takes in only one.
+    // Commit one key at a time: of the keys in a batch that share a cache group, only one is cached.
     let one = |key| key..key + 1;
     (0..3_000).for_each(|key| set(&store, one(key), 1));
     (0..2_000).for_each(|key| set(&store, one(key), 2));
@@ -80,7 +80,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
     assert_eq!(keys(&store), 2);
 }
 
-/// Rows may come in any order: the counter that counts on the second deletion comes before that.
+/// Rows may arrive in any order: here a counter based on the second tombstone arrives before that tombstone.
 #[test]
 fn a_counter_that_counts_on_what_is_to_come_counts_as_nothing() {
     let store = open(&MemoryDisk::new(), 8 << 20);
@@ -99,7 +99,7 @@ fn a_counter_that_counts_on_what_is_to_come_counts_as_nothing() {
 fn a_flush_leaves_nothing_to_count() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 0);
-    // Without a cache all of it is in doubt.
+    // Without a cache, every count is in doubt.
     set(&store, 0..3_000, 1);
     set(&store, 0..3_000, 2);
     let reads = disk.rows_read();
@@ -116,7 +116,7 @@ fn a_flush_that_something_newer_has_overtaken_spares_it() {
     set(&store, 0..100, 1);
     set(&store, 0..10, 9);
     store.set_horizons(&[version(5)]).unwrap();
-    // Nothing of another database is left.
+    // This flush leaves nothing in the other database.
     store.set_horizons(&[Version::ZERO, version(20)]).unwrap();
     while store.settle_counts(NOW, 10).unwrap() {}
     assert_eq!(keys(&store), 10);
@@ -124,7 +124,7 @@ fn a_flush_that_something_newer_has_overtaken_spares_it() {
 
 #[test]
 fn guesses_are_settled_step_by_step() {
-    // Knows which keys there are, and has no room for what they are.
+    // The cache has a working Bloom filter, but is too small for any record.
     let store = open(&MemoryDisk::new(), 64 << 10);
     set(&store, 0..500, 1);
     delete(&store, 0..200, 2);
@@ -162,7 +162,7 @@ fn store_that_is_opened_again_counts_and_learns_its_keys_step_by_step() {
     let store = open(&disk, 8 << 20);
     assert!(!store.knows_all_keys() && !read(&store, 200));
     assert_eq!(store.stats().cache_absent, 0);
-    // A key that comes meanwhile, before or behind where the pass is.
+    // Write a key during the recount, before or after the scan's position.
     let mut steps = 1;
     while store.settle_counts(NOW, 7).unwrap() {
         set(&store, 1_000 + steps..1_001 + steps, 2);
@@ -183,7 +183,7 @@ fn store_that_is_opened_again_counts_and_learns_its_keys_step_by_step() {
 fn too_many_keys_are_not_learnt() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..500, 1);
-    // 128 words, of use for 2,048 keys; then 16, for 256.
+    // Filters of 128 words, useful for 2,048 keys, and of 16 words, useful for 256.
     for (row_cache_bytes, knows) in [(16 << 10, true), (2 << 10, false)] {
         let store = open(&disk, row_cache_bytes);
         while store.settle_counts(NOW, 100).unwrap() {}
@@ -193,10 +193,10 @@ fn too_many_keys_are_not_learnt() {
     }
 }
 
-/// One thing that happens to a store.
+/// An operation on the store.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A row of a key: deleted, a value, a value that expires, a counter, by its kind.
+    /// Writes a tombstone, a value, an expiring value or a counter row, depending on `kind`.
     Write {
         db: u8,
         key: u8,
@@ -207,12 +207,12 @@ enum Event {
     Forget {
         key: u8,
     },
-    /// As of some writes ago.
+    /// Flushes at the version of `ago` writes earlier.
     Flush {
         db: u8,
         ago: u64,
     },
-    /// What was hidden is removed, then what was dead some writes ago is hidden.
+    /// Purges the hidden keys, then hides those that were dead `ago` writes earlier.
     Purge {
         ago: u64,
     },
@@ -221,7 +221,7 @@ enum Event {
     Wait {
         ms: u64,
     },
-    /// Asking settles what is in doubt.
+    /// Requesting a count recounts the slots in doubt.
     Count,
 }
 
@@ -240,7 +240,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A store, what time it is, and what was stamped last.
+/// A store, the current time, and the last assigned timestamp.
 struct World {
     disk: MemoryDisk,
     row_cache_bytes: usize,
@@ -299,7 +299,7 @@ impl World {
         self.store.commit(&mut batch).unwrap();
     }
 
-    /// Every key that a reader is shown now is counted, and no other.
+    /// Checks that exactly the keys visible to readers are counted.
     fn check(&self) {
         let counts = self.store.count_keys(&SlotSet::all(), self.now).unwrap();
         for db in 0..2u8 {

@@ -1,4 +1,5 @@
-//! Commits and hashing interleaved step by step, and a crash behind every write: the tree never misses a row.
+//! Interleaves commits and hashing step by step, with a crash after every write. The Merkle tree must never
+//! miss a row.
 
 use super::*;
 use crate::engine::memory::MemoryDisk;
@@ -8,7 +9,7 @@ use crate::row::{Body, Cell, Row};
 use crate::tree::Marking;
 use crate::version::{Hlc, Version};
 
-/// Two of one segment, then two of one of another slot.
+/// Two keys in one segment, then two in a segment of another slot.
 const KEYS: [&[u8]; 4] = [b"{slot}0", b"{slot}30", b"{other}1", b"{other}6"];
 
 #[test]
@@ -32,7 +33,8 @@ fn slot() -> Slot {
     KeyRef::new(0, KEYS[0]).slot()
 }
 
-/// The tree's answer, once what is known to be dirty is hashed, is what hashing everything gives.
+/// Checks that the tree's digest, after rehashing the dirty segments, equals the digest computed from all
+/// rows.
 fn check(store: &Store, what: &[Step]) {
     for key in [KEYS[0], KEYS[2]] {
         let range = PrefixRange::of_slot(KeyRef::new(0, key).slot());
@@ -54,7 +56,7 @@ enum Step {
     Store,
 }
 
-/// Two commits of a row in each segment, and one step of hashing, at some point.
+/// The state of two commits, each with one row per segment, and of one hashing step.
 struct World<'a> {
     store: &'a Store,
     commits: Vec<(Batch, Option<Marking<'a>>)>,
@@ -74,7 +76,7 @@ impl<'a> World<'a> {
         World { store, commits: commits.into(), wanted: Vec::new(), ended: 0, hashed: None }
     }
 
-    /// Takes a step. Answers false where a thread would have to wait for another one's.
+    /// Executes a step. Returns `false` if the thread would have to wait for another thread.
     fn step(&mut self, step: Step) -> bool {
         let marks = &self.store.tree.marks;
         match step {
@@ -105,7 +107,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// Every order of the steps of three threads, each in its own order.
+/// Every interleaving of the threads' steps.
 fn orders(threads: &[&[Step]]) -> Vec<Vec<Step>> {
     if threads.iter().all(|thread| thread.is_empty()) {
         return vec![Vec::new()];
@@ -123,7 +125,7 @@ fn orders(threads: &[&[Step]]) -> Vec<Vec<Step>> {
     orders_found
 }
 
-/// A disk on which the first segment is hashed and the second one dirty.
+/// A disk on which the first segment is hashed and the second is dirty.
 fn disk_before() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let store = open(&disk);
@@ -140,8 +142,8 @@ fn disk_before() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, loses power keeping `kept` of the batches since, and checks what is there after that.
-/// Answers how many batches there were, or `None` if the order is one that waits.
+/// Runs `steps` on a new disk, simulates a power failure that keeps `kept` unsynced batches, and checks the
+/// result. Returns the number of unsynced batches, or `None` if this interleaving would block.
 fn run(steps: &[Step], kept: Option<usize>) -> Option<usize> {
     let disk = disk_before();
     let store = open(&disk);
@@ -173,7 +175,7 @@ fn no_order_of_steps_and_no_crash_makes_the_tree_miss_a_row() {
     let mut prefixes_seen = std::collections::HashSet::new();
     let begins = |order: &[Step], step| order.iter().position(|other| *other == step);
     for order in orders(&[&first, &second, &hash]) {
-        // The commits are alike: one of them begins first.
+        // The commits are symmetric, so fix which one begins first.
         if begins(&order, Step::Begin(0)) > begins(&order, Step::Begin(1)) {
             continue;
         }
@@ -210,7 +212,7 @@ fn generation_ends_only_after_its_commits() {
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
         assert!(!is_taken.load(Ordering::SeqCst));
-        // One of the next generation does not hold it up.
+        // A commit of the next generation does not delay it.
         let later = store.tree.begin(&mut store.batch());
         marking.written();
         while !is_taken.load(Ordering::SeqCst) {
