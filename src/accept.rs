@@ -1,4 +1,4 @@
-//! Doors: who comes in is dealt out to the workers.
+//! Listener threads: accept client, HTTP and peer connections and hand them to the workers.
 
 mod handshakes;
 
@@ -24,11 +24,11 @@ use crate::worker::node::Node;
 use handshakes::Greeter;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
-/// Connections to the peer port that have proven nothing yet, at most: they must not take the [`files`] that links and the store
-/// need. A node that is refused dials again.
+/// Maximum number of unauthenticated connections to the peer port, so that they cannot exhaust the file
+/// descriptors ([`files`]) that peer connections and the store need. A rejected node reconnects.
 const PEER_HANDSHAKES_MAX: usize = 128;
 
-/// The ports of a node, open.
+/// A node's bound listening sockets.
 pub struct Doors {
     pub clients: Vec<TcpListener>,
     pub tls_clients: Vec<TcpListener>,
@@ -37,7 +37,7 @@ pub struct Doors {
     pub peers: Vec<TcpListener>,
 }
 
-/// Accepts clients and peers, each listener on a thread of its own. They end with the process.
+/// Starts one accept thread per listener. The threads run until the process exits.
 pub fn start(
     node: &Arc<Node>,
     shared: &Arc<Shared>,
@@ -72,7 +72,7 @@ pub fn start(
     Ok(())
 }
 
-/// Deals clients out, after a handshake if there is a `greeter`.
+/// Distributes client connections round-robin among the workers, after a TLS handshake if `greeter` is set.
 fn accept_clients(
     node: &Arc<Node>,
     shared: &Arc<Shared>,
@@ -89,10 +89,10 @@ fn accept_clients(
             (None, None) => hand_over(Moving::Plain(stream)),
             (None, Some(greeter)) => greeter.greet(stream, None, hand_over),
             (Some(text), None) => {
-                // Announced as far as the socket takes it at once; the client is sent away anyhow.
+                // Best effort: the connection is closed whether or not the error fits in the socket buffer.
                 let _ = io::Write::write_all(&mut &stream, format!("-{text}\r\n").as_bytes());
             }
-            // A handshake costs too much to say that there is no room.
+            // A TLS handshake is too expensive just to report that `maxclients` is reached.
             (Some(TOO_MANY_CLIENTS_TEXT), Some(_)) => {}
             (Some(text), Some(greeter)) => greeter.greet(stream, Some(format!("-{text}\r\n")), hand_over),
         }
@@ -115,7 +115,7 @@ fn accept_http(
     let mut workers = (1..node.mailboxes.len()).cycle();
     let deal = move |node: &Arc<Node>, stream: TcpStream| {
         let greeting = greeter.as_ref().map_or(0, Greeter::under_way);
-        // Without a word: who speaks HTTP tries again.
+        // Over the limit, close the connection without a response: HTTP clients retry.
         if shared.http.load(Ordering::Relaxed) + greeting < files::http_part(node.config.load().maxclients)
             && let Some(worker) = workers.next()
         {
@@ -130,7 +130,8 @@ fn accept_http(
     Ok(())
 }
 
-/// Each connection, at whichever address, holds on weakly to `unproven` until its handshakes are over.
+/// Accepts peer connections. Each one holds a weak reference to `unproven` until its handshakes complete, so
+/// the weak count is the number of unauthenticated connections across all peer listeners.
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
@@ -149,7 +150,7 @@ fn accept_peers(
     Ok(())
 }
 
-/// Hands `stream` over, after a handshake if there is a `greeter`.
+/// Passes `stream` to `hand_over`, after a TLS handshake if `greeter` is set.
 fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(Moving) + Send + 'static) {
     match greeter {
         None => hand_over(Moving::Plain(stream)),
@@ -157,7 +158,7 @@ fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(M
     }
 }
 
-/// Has `worker` take a connection over.
+/// Returns a callback that moves a connection to `worker` and calls `take` there.
 fn to_worker(
     node: &Arc<Node>,
     worker: usize,
@@ -167,11 +168,14 @@ fn to_worker(
     move |stream| node.on_worker(worker, |worker| take(worker, stream))
 }
 
-/// A node that is back needs some milliseconds to find the others, to compare its clock with theirs, and to read who may do what. Clients
-/// that come meanwhile wait in the listener's queue, and are served, not refused. If too few others are there they hear so soon enough.
+/// Delays accepting clients until the node is ready, or a deadline passes.
+///
+/// A restarted node needs a few milliseconds to connect to its peers, check its clock against theirs and load
+/// the ACL. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If too few
+/// peers are up, the deadline ensures that clients still get an error promptly.
 fn wait_until_well(node: &Node) {
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
-    // Without anybody to compare with a node goes by its own clock before this is over.
+    // A node with no peer to check its clock against falls back to its own clock within this time.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
     let begun = Instant::now();
     while matches!(health::of(node).word, Word::Forming | Word::Starting | Word::Unavailable) {
@@ -193,7 +197,7 @@ fn accept(
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // Out of descriptors, mostly: wait until some are free rather than spin.
+                // Usually the process is out of file descriptors: back off instead of spinning.
                 tracing::warn!(%error, "cannot accept a connection");
                 thread::sleep(Duration::from_millis(100));
                 continue;
@@ -202,17 +206,18 @@ fn accept(
         if node.stopping.load(Ordering::Acquire) {
             return Ok(());
         }
-        // One that cannot be prepared is gone.
+        // If the socket options cannot be set, the connection is already closed.
         if prepare(node, &stream).is_ok() {
             hand_over(node, stream);
         }
     }
 }
 
-/// Why a client may not come in, while so many others are `greeting`.
+/// Returns the error with which to reject a new client, if any. `greeting` is the number of TLS handshakes in
+/// progress, which count toward `maxclients`.
 fn refusal(node: &Node, shared: &Shared, greeting: usize, stream: &TcpStream) -> Option<&'static str> {
     let config = node.config.load();
-    // One without an address is gone.
+    // A socket without a peer address is already disconnected.
     let is_stranger = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
     let refusal = if is_stranger {
         PROTECTED_MODE_TEXT

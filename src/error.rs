@@ -1,4 +1,4 @@
-//! Why a node does not start.
+//! Startup errors.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,27 +9,27 @@ use gyre_storage::StorageError;
 use crate::config::ConfigError;
 use crate::tls::TlsError;
 
-/// Why a node does not start.
+/// An error that prevents a node from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The settings are refused.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The certificates are of no use.
+    /// The TLS certificates cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The data directory cannot be made, read or changed.
+    /// The data directory cannot be created, read or modified.
     #[error("cannot use the data directory {dir}: {source} (setting `dir`)", dir = dir.display())]
     Directory { dir: PathBuf, source: io::Error },
-    /// A port cannot be opened.
+    /// A port cannot be bound.
     #[error("cannot listen on {address}: {source} (setting `{setting}`)")]
     Listen {
         address: SocketAddr,
-        /// The setting it comes from.
+        /// The setting that specifies the port.
         setting: &'static str,
         source: io::Error,
     },
-    /// The store is damaged in a place that the node cannot mend while it runs, or run without.
+    /// The store has corruption that the node can neither salvage online nor tolerate.
     #[error(
         "{what}\n\
          If other nodes hold replicas of what this one holds, move {dir} away and start this node with the same settings \
@@ -39,25 +39,25 @@ pub enum StartError {
     )]
     Damaged {
         dir: PathBuf,
-        /// What was found where.
+        /// The corruption and its location.
         what: StorageError,
     },
     /// The store cannot be opened or read.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// What the store keeps of the cluster does not parse or contradicts the settings.
+    /// The stored identity or cluster metadata is corrupt, or contradicts the settings.
     #[error("{what}")]
     Identity {
-        /// The contradiction, and what to do.
+        /// The problem and its remedy.
         what: String,
     },
-    /// The node has stopped by itself.
+    /// The node stopped itself after a fatal error.
     #[error("this node has stopped: {why}")]
     GivenUp {
-        /// What an operator has to change.
+        /// The problem that the operator must fix.
         why: String,
     },
-    /// The system refuses a thread, a signal handler or the like.
+    /// The OS failed to provide a thread, a signal handler or a similar resource.
     #[error("cannot start: {0}")]
     System(#[from] io::Error),
 }

@@ -1,39 +1,42 @@
-//! Open files: how many this process may have, and who gets them.
+//! Budget of file descriptors.
 //!
-//! Each client is one. If clients took them all, the store could not open its tables, and a store that fails once stays
-//! shut until a restart. So each side has its share, and clients beyond theirs are refused.
+//! Each client uses one. If clients took them all, the store could not open its SST files, and after one such
+//! failure the store stays closed until a restart. Clients and the store therefore get separate budgets, and
+//! excess clients are rejected.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// For links to peers, listeners, logs, pipes and timers.
+/// Descriptors reserved for peer connections, listeners, logs, pipes and timers.
 const OTHERS: usize = 256;
-/// Tables that the store keeps open at least.
+/// Minimum number of descriptors reserved for the store's SST files.
 const TABLES_MIN: usize = 256;
 
-/// How many files whose share is.
+/// The descriptor budgets of clients and of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
     pub clients: usize,
-    /// Tables of the store that are open at once.
+    /// Maximum number of SST files open at once.
     pub tables: usize,
 }
 
-/// Shares `files` out: clients get as many as are `wanted` if the others have enough, HTTP connections [a part](http_part) of that, the store gets what is left.
+/// Divides `files` descriptors. Clients get up to `wanted`, after the reserves. HTTP connections get [a
+/// fraction](http_part) of that number, and the store gets the rest.
 pub fn share(files: usize, wanted: usize) -> Shares {
     let free = files.saturating_sub(OTHERS + TABLES_MIN);
     let clients = wanted.min(free - http_part(free)).max(1);
     Shares { clients, tables: TABLES_MIN + free.saturating_sub(clients + http_part(clients)) }
 }
 
-/// How many HTTP connections there may be beside so many clients: neither can lock the others out.
+/// The HTTP connection limit for a given client limit. The limits are separate, so neither kind can starve
+/// the other.
 pub fn http_part(clients: usize) -> usize {
     clients / 4
 }
 
-/// Raises the limit of open files as far as the system lets this process, and answers it.
+/// Raises the soft open file limit to the hard limit, and returns the limit in effect.
 pub fn raise_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    // Refused only where a sandbox forbids it: then the old limit holds.
+    // Fails only if a sandbox forbids it, in which case the old limit stays.
     let is_raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
     let limit = if is_raised { maximum } else { current };
     limit.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)

@@ -1,9 +1,11 @@
-//! Who this process is: which node, and which of its starts.
+//! The identity of this process: its node ID and incarnation.
 //!
-//! Both stand in the data directory, and a directory can be copied. Peers tell, at the start of every link, the latest start
-//! of this node that they have heard of. If the directory does not know it, another process has been this node since the
-//! copy was made: this one goes on as a later start, and answers for nothing that it has not compared
-//! ([`Identity::succeed`]). That the other process has ended the peers have made sure ([`crate::peer::seat`]).
+//! Both are stored in the data directory, which may be a stale copy. In every handshake, the peer reports the
+//! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
+//! another process has run as this node since the copy was made. This process then moves to a higher
+//! incarnation, and serves no replica reads until anti-entropy has completed ([`Identity::succeed`]).
+//! Identity fencing by the peers ensures that the other process has exited (see `seat` in
+//! [`crate::worker::links`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,28 +23,29 @@ pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
 /// The node's copy of the ACL users: an encoded record.
 pub(crate) const META_USERS: &str = "users";
-/// For which cluster name the directory was given up by its cluster ([`leave_cluster`]).
+/// Name of the new cluster for which the directory left its old one ([`leave_cluster`]).
 const META_NEW_CLUSTER: &str = "new-cluster";
-/// Hints that are looked at in one step.
+/// Number of hints scanned per step.
 const HINTS: usize = 10_000;
 
-/// The node and its starts.
+/// The node's ID and incarnation history.
 pub struct Identity {
     pub node: NodeId,
     starts: Mutex<Starts>,
-    /// Held while the process becomes a later start.
+    /// Held while the process moves to a higher incarnation.
     succeeding: Mutex<()>,
-    /// The last of them, which is this process.
+    /// The latest incarnation, which identifies this process.
     incarnation: AtomicU64,
-    /// About when the directory was last in use before this start; zero if never.
+    /// Approximately when the directory was last in use before this start; zero if never.
     last_used: Hlc,
 }
 
 impl Identity {
-    /// Whose `store` it is, with one more start. A fresh one gets the id `wanted`, or a random one.
+    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `wanted`, or a
+    /// random one.
     ///
     /// # Errors
-    /// [`StartError`] if the store belongs to another node than `wanted`, or cannot be read or written.
+    /// [`StartError`] if the store belongs to a node other than `wanted`, or cannot be read or written.
     pub fn begin(store: &Store, wanted: Option<NodeId>) -> Result<Identity, StartError> {
         let node = node_id(store, wanted)?;
         let damaged = |_| damaged(META_INCARNATION);
@@ -59,26 +62,29 @@ impl Identity {
         })
     }
 
-    /// The incarnation: greater with each start, and at times within one. No two processes have the same.
+    /// The current incarnation. It increases at every start, and sometimes while the process runs. No two
+    /// processes share one.
     pub fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::Acquire)
     }
 
-    /// Whether the directory knows the start `incarnation` of this node; 0 stands for none.
+    /// Whether `incarnation` is in the directory's history of this node; 0 means no incarnation.
     pub fn knows(&self, incarnation: u64) -> bool {
         self.starts.lock().knows(incarnation)
     }
 
-    /// As [`Identity::go_on_after`], if the directory does not know `other`: it was copied since.
+    /// Calls [`Identity::go_on_after`] if the directory has no record of incarnation `other`, which means
+    /// that it is a stale copy.
     pub fn succeed(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
         let _exclusive = self.succeeding.lock();
         if self.knows(other) { Ok(()) } else { self.go_on_after(store, other, ring) }
     }
 
-    /// Goes on as a later start than `other`, which held what this directory may lack. Whatever other nodes of `ring` keep, too,
-    /// is not answered for until it was compared with them. May wait for the disk.
+    /// Moves to an incarnation above `other`, which may have had data that this directory lacks. Slots that
+    /// have other replicas in `ring` serve no replica reads until anti-entropy has completed. May block on
+    /// disk I/O.
     pub fn go_on_after(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
-        // Before it counts as known: a crash between the two has it done again.
+        // Mark the slots before recording the incarnation, so that a crash in between repeats both steps.
         store.distrust(&shared(ring, self.node))?;
         let mut starts = self.starts.lock().clone();
         starts.succeed(other, rand::random());
@@ -88,24 +94,25 @@ impl Identity {
         Ok(())
     }
 
-    /// For how long the directory had not been in use when this process started.
+    /// How long the directory had been unused when this process started.
     pub fn idle_before(&self, started_at: UnixMillis) -> Duration {
         Duration::from_millis(started_at.0.saturating_sub(self.last_used.millis()))
     }
 }
 
-/// Makes `store`, which holds a copy of what a cluster holds, that of a fresh node with data: it has its keys, and no longer
-/// belongs to that cluster or is that node. It then forms the cluster `name`, alone or with its seeds. Does nothing if that was
-/// done before, so that a start may be repeated with the same flags.
+/// Detaches `store`, a copy of a node's data, from its cluster: it keeps its keys, but loses its membership
+/// and node ID. The node then bootstraps the cluster `name`, alone or with its seeds. Idempotent, so the node
+/// can be restarted with the same flags.
 ///
 /// # Errors
-/// [`StorageError`]; then it is to be done again.
+/// [`StorageError`]. The call must then be repeated.
 pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     if store.meta_get(META_NODE_ID)?.is_none() || is_left_for(store, name)? {
         return Ok(());
     }
     TransactionTable::clear_log(store)?;
-    // Who missed what, by node, tells nobody anything any more. Marked slots are compared, or handed to whom they belong to now.
+    // Hints name nodes of the old cluster, so drop them and mark all slots for repair. A marked slot goes
+    // through anti-entropy, or is handed off to its new replicas.
     let mut pass = Some(ExpiryPass::default());
     while let Some(step) = pass {
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS)?;
@@ -124,12 +131,12 @@ fn is_left_for(store: &Store, name: &str) -> Result<bool, StorageError> {
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|left_for| left_for == name.as_bytes()))
 }
 
-/// Whether `store` holds data of an earlier cluster ([`leave_cluster`]).
+/// Whether `store` holds data from a previous cluster ([`leave_cluster`]).
 pub fn has_data(store: &Store) -> Result<bool, StorageError> {
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some())
 }
 
-/// What `node` keeps and others keep, too.
+/// The slots that `node` replicates together with at least one other node.
 pub(crate) fn shared(ring: &Ring, node: NodeId) -> SlotSet {
     let is_shared = |slot: &u16| ring.is_replica(node, *slot) && ring.replicas(*slot).len() > 1;
     let mut shared = SlotSet::default();

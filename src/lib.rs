@@ -1,7 +1,7 @@
 //! Gyre: a leaderless, always-writable, persistent key-value cluster that speaks the Redis protocol.
 //!
-//! This crate is the shell around the pure cores of `gyre-cluster`: sockets, threads, settings and commands. See
-//! ARCHITECTURE.md for the picture and the life of a request.
+//! This crate is the I/O shell around the pure cores of `gyre-cluster`: sockets, threads, settings and
+//! commands. See ARCHITECTURE.md for an overview and the path of a request.
 #![allow(unreachable_pub, reason = "nothing here is for other crates; `pub` is what other modules may use")]
 
 mod accept;
@@ -19,7 +19,7 @@ mod server;
 mod tls;
 mod worker;
 
-/// Runs the program with the arguments and the environment of this process.
+/// Runs the program with this process's arguments and environment.
 pub fn main() -> std::process::ExitCode {
     operator::cli::run(server::serve)
 }

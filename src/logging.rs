@@ -1,4 +1,4 @@
-//! The log: lines for people or JSON for machines, on standard error.
+//! Logging to standard error, as text or JSON.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
@@ -16,7 +16,7 @@ use crate::config::{LogFormat, LogLevel};
 
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 
-/// Starts the log of this process. A second call changes the level only.
+/// Initializes logging. A second call only changes the level.
 pub fn start(level: LogLevel, format: LogFormat) {
     let (filter, handle) = reload::Layer::new(filter(level));
     let layer = match format {
@@ -28,7 +28,7 @@ pub fn start(level: LogLevel, format: LogFormat) {
             .boxed(),
         LogFormat::Json => fmt::layer().with_writer(std::io::stderr).json().flatten_event(true).boxed(),
     };
-    // Fails only if this process has a log already.
+    // Fails only if a global subscriber is already installed.
     if tracing_subscriber::registry().with(filter).with(layer).try_init().is_ok() {
         let _ = LEVEL.set(handle);
     } else {
@@ -36,10 +36,10 @@ pub fn start(level: LogLevel, format: LogFormat) {
     }
 }
 
-/// Changes what is logged (`CONFIG SET log-level`).
+/// Changes the log level (`CONFIG SET log-level`).
 pub fn set_level(level: LogLevel) {
     if let Some(handle) = LEVEL.get() {
-        // Fails only if the log is gone.
+        // Fails only if the subscriber has been dropped.
         let _ = handle.reload(filter(level));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// One allocator for Rust and RocksDB alike.
+/// Rust and RocksDB share one allocator.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,4 +1,4 @@
-//! Sockets: ports that are opened, and non-blocking sending, shared by client connections and peer links.
+//! Listening sockets and non-blocking sends, shared by client and peer connections.
 
 mod stream;
 
@@ -11,13 +11,14 @@ use crate::error::StartError;
 
 pub use stream::{Moving, Reader, Stream, Writer};
 
-/// Connections that may wait to be accepted.
+/// Size of the listen backlog.
 const BACKLOG: i32 = 511;
 
-/// Opens `port`, which `setting` names, on `addresses`; none if it is 0. Optional ones that this machine lacks are left out.
+/// Listens on `port` at each of `addresses`, skipping optional addresses that this machine does not have.
+/// Returns no listeners if `port` is 0. `setting` names the port in errors.
 ///
 /// # Errors
-/// [`StartError::Listen`] if another cannot be opened, or none is left.
+/// [`StartError::Listen`] if any other address cannot be bound, or all addresses were skipped.
 pub fn listen(
     addresses: &Addresses,
     port: u16,
@@ -48,7 +49,7 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = socket2::Socket::new(socket2::Domain::for_address(address), socket2::Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
-        // Else any IPv6 address would take the port of any IPv4 address, too.
+        // Otherwise the IPv6 wildcard address would also claim the port on IPv4.
         socket.set_only_v6(true)?;
     }
     socket.bind(&address.into())?;
@@ -56,34 +57,35 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// A sent-out buffer larger than this is given back rather than kept.
+/// A drained buffer with a larger capacity is freed instead of reused.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
-/// The write half of a socket, and how much of the buffer at hand it has taken.
+/// The write half of a socket, and the send offset into the caller's buffer.
 pub struct Sender {
     write: Writer,
     sent: Cell<usize>,
     closed: Cell<bool>,
-    /// The socket is full, and a task waits until it takes more.
+    /// Whether the socket is full and a task is waiting for it to become writable.
     pub waits: Cell<bool>,
 }
 
-/// How far sending got.
+/// The result of a non-blocking send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
-    /// The socket took everything; the buffer is empty.
+    /// Everything was sent; the buffer is empty.
     All,
-    /// It is full; so many bytes are left.
+    /// The socket is full; this many bytes remain.
     Left(usize),
 }
 
 impl Sender {
-    /// A sender that has sent nothing.
+    /// Creates a sender at offset zero.
     pub fn new(write: Writer) -> Sender {
         Sender { write, sent: Cell::new(0), closed: Cell::new(false), waits: Cell::new(false) }
     }
 
-    /// Gives `out` to the socket without waiting. Bytes may be appended to `out` between calls, never removed.
+    /// Writes as much of `out` as possible without blocking. Between calls, the caller may append to `out`
+    /// but must not remove bytes.
     pub fn send(&self, out: &mut Vec<u8>) -> io::Result<Sent> {
         while let Some(rest) = out.get(self.sent.get()..).filter(|rest| !rest.is_empty()) {
             match self.write.try_write(rest) {
@@ -107,7 +109,8 @@ impl Sender {
         Ok(Sent::All)
     }
 
-    /// Forgets what was sent, once that is at least half of the buffer: a buffer that never drains stays bounded.
+    /// Discards the sent prefix once it is at least half of the buffer, so that a buffer that never fully
+    /// drains stays bounded.
     fn drop_sent(&self, out: &mut Vec<u8>) {
         if self.sent.get() * 2 >= out.len() {
             out.drain(..self.sent.get());
@@ -115,17 +118,17 @@ impl Sender {
         }
     }
 
-    /// How much of the buffer at hand the socket has taken.
+    /// Number of bytes at the front of the buffer that were already sent.
     pub fn sent(&self) -> usize {
         self.sent.get()
     }
 
-    /// Returns once the socket takes more, or has failed.
+    /// Waits until the socket is writable or has failed.
     pub async fn writable(&self) -> io::Result<()> {
         self.write.writable().await
     }
 
-    /// Closes the socket both ways. What was not sent is lost; a pending read ends.
+    /// Shuts the socket down in both directions. Unsent data is lost, and a pending read ends.
     pub fn close(&self) {
         if !self.closed.replace(true) {
             self.write.close();

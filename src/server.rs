@@ -1,4 +1,4 @@
-//! `gyre server`: from the settings to a running node, and back to a clean stop.
+//! `gyre server`: startup and graceful shutdown of a node.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -30,18 +30,18 @@ use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
 use crate::worker::{self, storekeeping};
 
-/// How a node has ended.
+/// The reason why a node stopped.
 enum Ended {
-    /// It was told to.
+    /// It received a stop signal.
     Stopped,
-    /// It is to begin anew, empty ([`rejoin`]): in a fresh process.
+    /// It must restart in a new process, with an empty store ([`rejoin`]).
     Rejoining,
 }
 
-/// Runs a node until it has ended, or begins anew.
+/// Runs a node until it stops, or re-executes the process to rejoin.
 ///
 /// # Errors
-/// Why it has not ended in order, for the operator.
+/// A message for the operator if the node did not start or stop cleanly.
 pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
     logging::abort_on_panic();
@@ -51,17 +51,19 @@ pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
     }
 }
 
-/// Puts a fresh process of the same program, with the same arguments, in the place of this one. Answers why it could not.
+/// Replaces this process with a new one of the same program and arguments. Returns only on failure, with the
+/// error message.
 fn begin_anew() -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
     format!("this node must be started again, to rejoin empty: {error}")
 }
 
-/// Runs a node until SIGTERM or SIGINT. `has_new_cluster`: its data directory is a copy, and shall be a cluster of its own.
+/// Runs a node until SIGTERM or SIGINT. With `has_new_cluster`, the data directory is a copy from which to
+/// bootstrap a new cluster.
 ///
 /// # Errors
-/// [`StartError`] if it cannot start: the directory, a port, the settings.
+/// [`StartError`] if the node cannot start because of its directory, a port or its settings.
 fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
@@ -77,7 +79,7 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     if has_new_cluster {
         identity::leave_cluster(&store, &config.cluster_name)?;
     }
-    // The first worker has the control plane, the others serve clients.
+    // Worker 0 runs the control plane; the others serve clients.
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
     let shared = Arc::new(Shared::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
@@ -105,7 +107,8 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
             Ok(())
         })?
     };
-    // Not only once the cluster has formed: whoever starts nodes one after the other would wait for ever.
+    // Report readiness before the cluster has bootstrapped. Otherwise a tool that starts nodes one at a time
+    // would wait forever.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "cannot tell systemd that the node has started");
     }
@@ -114,11 +117,12 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
             tracing::info!(signal, "stopping: no new connections, commands under way may end");
             break;
         }
-        // The terminal that started the node is gone.
+        // The terminal that started the node was closed.
         tracing::info!("SIGHUP: the node goes on");
     }
     node.stopping.store(true, Ordering::Release);
-    // Others ask nothing more of this node, and what they have asked is answered yet.
+    // Announce the shutdown, so that peers send no new requests. Requests already received are still
+    // answered.
     node.tell_control(Input::Tick);
     let control = threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.end()));
@@ -144,7 +148,8 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     Ok(Ended::Stopped)
 }
 
-/// Opens `http-port`: on the addresses of the client port if it was given, else on loopback, and then nothing depends on it.
+/// Binds `http-port`. An explicit port uses the client addresses. The default port uses loopback only, and a
+/// failure to bind it is not fatal.
 fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartError> {
     const SETTING: &str = "http-port";
     match (config.http_port, config.http_port()) {
@@ -156,7 +161,8 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartError> {
     }
 }
 
-/// Lowers `maxclients` to what the limit of open files leaves for it. Answers how many tables the store may have open.
+/// Lowers `maxclients` to fit the open file limit. Returns the number of SST files that the store may keep
+/// open.
 fn share_files(config: &mut Config) -> usize {
     let files = files::raise_limit();
     let files::Shares { clients, tables } = files::share(files, config.maxclients);
@@ -182,7 +188,7 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
         hint_bytes_max: config.max_hint_bytes as u64,
         ..StoreOptions::new(config.dir.join(rejoin::STORE))
     };
-    // One that is there keeps the rights that it was given.
+    // An existing directory keeps its permissions.
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -209,7 +215,7 @@ fn spawn(
 }
 
 fn join(threads: Vec<JoinHandle<io::Result<()>>>) {
-    // A thread that panics aborts the process.
+    // `join` cannot return a panic, because a panic aborts the process.
     for error in threads.into_iter().filter_map(|thread| thread.join().ok()?.err()) {
         tracing::error!(%error, "a worker failed");
     }

@@ -1,4 +1,5 @@
-//! TLS: what this node proves itself with, and whom it trusts. Read from files, and again when these have changed.
+//! TLS credentials: the node's certificate and key, and the trusted CAs. Loaded from files, and reloaded when
+//! the files change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,74 +22,74 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::config::{ClientCertificates, Config};
 
-/// The TLS of a node: nothing, if no port of it speaks that.
+/// The node's current TLS credentials; empty if no port uses TLS.
 #[derive(Default)]
 pub struct Tls(ArcSwapOption<Credentials>);
 
-/// One reading of the files, ready for use.
+/// The TLS configurations built from one version of the files.
 pub struct Credentials {
-    /// For clients, whether they speak Redis's protocol or HTTP.
+    /// The acceptor for RESP and HTTP clients.
     pub clients: TlsAcceptor,
-    /// For links to other nodes, if these are encrypted.
+    /// The configuration of peer connections, if they use TLS.
     pub peers: Option<Peers>,
-    /// The files as they were read.
+    /// The state of the files when they were read.
     pub files: Files,
 }
 
-/// Both ends of a link between nodes. Each asks the other for a certificate.
+/// Both sides of a peer connection, with mutual certificate authentication.
 pub struct Peers {
     pub accept: TlsAcceptor,
     pub dial: TlsConnector,
 }
 
-/// Which files there are, and since when: tells whether any has changed.
+/// Paths, modification times and sizes of the TLS files, for change detection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files(Vec<(PathBuf, Option<(SystemTime, u64)>)>);
 
-/// Why a node cannot use its certificates.
+/// An error in loading the TLS credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file is missing, or not what it should be.
+    /// A file is missing or malformed.
     #[error("{setting} {path}: {source}", path = .path.display())]
     File { setting: &'static str, path: PathBuf, source: pem::Error },
-    /// A certificate of the CA file is of no use.
+    /// A certificate in the CA file is invalid.
     #[error("{setting} {path}: {source}", path = .path.display())]
     Authority { setting: &'static str, path: PathBuf, source: Error },
-    /// There is none in the CA file.
+    /// The CA file has no certificates.
     #[error("{setting} {path}: {source}", path = .path.display())]
     NoAuthority { setting: &'static str, path: PathBuf, source: VerifierBuilderError },
-    /// Certificate and key are refused, mostly since they do not belong together.
+    /// The certificate and key were rejected, usually because they do not match.
     #[error("tls-cert-file and tls-key-file: {0}{hint}", hint = hint(.0))]
     Pair(#[from] Error),
 }
 
 impl Tls {
-    /// What `config` asks for.
+    /// Loads the credentials that `config` names.
     ///
     /// # Errors
-    /// [`TlsError`] if the files do not give it.
+    /// [`TlsError`] if a file is missing or invalid.
     pub fn new(config: &Config) -> Result<Tls, TlsError> {
         let tls = Tls::default();
         tls.replace(Credentials::read(config)?);
         Ok(tls)
     }
 
-    /// What is in force.
+    /// The current credentials.
     pub fn load(&self) -> Option<Arc<Credentials>> {
         self.0.load_full()
     }
 
-    /// Puts `credentials` into force for new connections; those that exist go on.
+    /// Uses `credentials` for new connections. Existing connections are unaffected.
     pub fn replace(&self, credentials: Option<Credentials>) {
         self.0.store(credentials.map(Arc::new));
     }
 }
 
 impl Credentials {
-    /// Reads the files that `config` names; `None` if no port speaks TLS.
+    /// Reads the files that `config` names. Returns `None` if no port uses TLS.
     ///
     /// # Errors
-    /// [`TlsError`]
+    /// [`TlsError`] if a file is missing or invalid.
     pub fn read(config: &Config) -> Result<Option<Credentials>, TlsError> {
         if !config.uses_tls() {
             return Ok(None);
@@ -100,7 +101,7 @@ impl Credentials {
         let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
             ClientCertificates::No => WebPkiClientVerifier::no_client_auth(),
-            // Only links speak TLS: there need be no CA for clients.
+            // Only peer connections use TLS, so no client CA is required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
             asked => client_verifier(trusted, asked == ClientCertificates::Optional)?,
         };
@@ -130,7 +131,7 @@ impl Credentials {
 }
 
 impl Files {
-    /// Those that `config` names, as they are now.
+    /// The current state of the files that `config` names.
     pub fn of(config: &Config) -> Files {
         let names = [
             &config.tls_cert_file,
@@ -151,7 +152,7 @@ fn cryptography() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// What helps against an error that OpenSSL's defaults lead to.
+/// The remedy for an error that OpenSSL's defaults commonly cause.
 fn hint(error: &Error) -> &'static str {
     if error.to_string().contains("UnsupportedCertVersion") {
         " (it must be of X.509 version 3: `openssl x509 -req` makes these with -extfile)"
@@ -169,7 +170,7 @@ fn certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer
     read.map_err(|source| refused(setting, path, source))
 }
 
-/// A setting that names CAs, and its file.
+/// The name and path of a CA file setting.
 type Trusted<'a> = (&'static str, &'a Path);
 
 fn authorities((setting, path): Trusted<'_>) -> Result<Arc<RootCertStore>, TlsError> {
@@ -200,8 +201,8 @@ fn no_authority((setting, path): Trusted<'_>, source: VerifierBuilderError) -> T
     TlsError::NoAuthority { setting, path: path.into(), source }
 }
 
-/// Trusts a certificate of the CA whatever name it has, as Redis does between nodes: a node may move to another address, and
-/// the CA vouches that it is one, not which.
+/// Accepts any certificate from the CA regardless of host name, as Redis does between nodes. A node's address
+/// may change, and the CA only certifies that the holder is a node, not which one.
 #[derive(Debug)]
 struct AnyName(Arc<WebPkiServerVerifier>);
 
@@ -214,7 +215,7 @@ impl ServerCertVerifier for AnyName {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The name is looked at last.
+        // The name is checked last, so a name error means that all other checks passed.
         match self.0.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

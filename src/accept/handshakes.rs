@@ -1,5 +1,5 @@
-//! Handshakes of TLS, on a thread of their own: who is slow or hostile keeps no worker from its work. The same thread reads the
-//! certificates again once their files have changed.
+//! TLS handshakes run on a dedicated thread, so that a slow or hostile client cannot stall a worker. The same
+//! thread reloads the certificates when their files change.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream as StdTcpStream};
@@ -19,22 +19,22 @@ use crate::tls::{Credentials, Files};
 use crate::worker::node::Node;
 use crate::worker::shell::Pace;
 
-/// How long a handshake may take.
+/// Timeout of a TLS handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
-/// How often the files are looked at.
+/// Interval at which the certificate files are polled for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Does the handshakes of one port.
+/// Performs the TLS handshakes of one listener.
 pub struct Greeter {
     node: Arc<Node>,
     runtime: Handle,
-    /// Held by each handshake.
+    /// Cloned by each handshake, so the reference count tracks the handshakes in progress.
     under_way: Arc<()>,
     lines: Arc<Mutex<Pace>>,
     acceptor: fn(&Credentials) -> Option<&TlsAcceptor>,
 }
 
-/// Starts the thread. It ends with the process.
+/// Starts the TLS thread, which runs until the process exits, and returns a handle to its runtime.
 pub fn start(node: &Arc<Node>) -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (handle, node) = (runtime.handle().clone(), Arc::clone(node));
@@ -43,7 +43,8 @@ pub fn start(node: &Arc<Node>) -> io::Result<Handle> {
 }
 
 impl Greeter {
-    /// For a port whose handshakes `acceptor` does, on the thread of `runtime`.
+    /// Creates a handshaker that runs on `runtime`. `acceptor` selects the listener's TLS acceptor from the
+    /// current credentials.
     pub fn new(
         node: &Arc<Node>,
         runtime: &Handle,
@@ -53,12 +54,13 @@ impl Greeter {
         Greeter { node, runtime, under_way: Arc::default(), lines: Arc::default(), acceptor }
     }
 
-    /// How many handshakes are under way.
+    /// Number of handshakes in progress.
     pub fn under_way(&self) -> usize {
         Arc::strong_count(&self.under_way) - 1
     }
 
-    /// Does the handshake on `socket`, and hands the connection over; or, if there is a `refusal`, sends that and ends it.
+    /// Performs the handshake on `socket` and passes the connection to `hand_over`. If `refusal` is set,
+    /// sends that error and closes the connection instead.
     pub fn greet(
         &self,
         socket: StdTcpStream,
@@ -75,7 +77,7 @@ impl Greeter {
             match (greeting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), refusal) {
                 (Ok(stream), None) => hand_over(Moving::Tls(Box::new(TlsStream::Server(stream)))),
                 (Ok(mut stream), Some(refusal)) => {
-                    // Announced as far as possible; the client is sent away anyhow.
+                    // Best effort: the connection is closed either way.
                     let farewell = async {
                         stream.write_all(refusal.as_bytes()).await?;
                         stream.shutdown().await
@@ -92,7 +94,7 @@ async fn greet(acceptor: &TlsAcceptor, socket: StdTcpStream) -> io::Result<serve
     acceptor.accept(TcpStream::from_std(socket)?).await
 }
 
-/// Logs why there is no connection.
+/// Logs a failed handshake, subject to rate limiting.
 fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
     let why = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
@@ -101,7 +103,7 @@ fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
         _ if error.kind() == io::ErrorKind::TimedOut => {
             format!("its handshake took longer than {} s", HANDSHAKE_TIME_MAX.as_secs())
         }
-        // Who looks whether the port is open does so, again and again.
+        // Port probes and TCP health checks cause this constantly.
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
             return tracing::debug!(%from, "a connection was closed before its TLS handshake was over");
         }
@@ -112,7 +114,7 @@ fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
     }
 }
 
-/// Puts certificates into force whose files have changed.
+/// Reloads the certificates whenever their files change.
 async fn watch(node: &Node) {
     let (mut seen, mut refused) = (None, None);
     loop {
@@ -120,7 +122,7 @@ async fn watch(node: &Node) {
         let config = node.config.load_full();
         let files = Files::of(&config);
         let is_new = node.tls.load().is_none_or(|credentials| credentials.files != files);
-        // Those that have changed since the last look may still be written to.
+        // Wait until the files are unchanged for one poll: they may still be being written.
         if is_new && seen.as_ref() == Some(&files) && refused.as_ref() != Some(&files) {
             match Credentials::read(&config) {
                 Ok(credentials) => {

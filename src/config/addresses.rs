@@ -1,29 +1,29 @@
-//! The addresses a port is opened on: one or more, as Redis's `bind` takes them.
+//! Bind addresses, in the syntax of Redis's `bind` setting.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The most addresses of a setting; Redis takes as many.
+/// Maximum number of addresses in one setting, as in Redis.
 const ADDRESSES_MAX: usize = 16;
 
-/// The addresses a port is opened on. There is at least one.
+/// A non-empty list of addresses to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     first: Address,
     others: Vec<Address>,
 }
 
-/// One address to open a port on.
+/// One address to listen on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The address; unspecified is all of its family.
+    /// The IP address. The unspecified address means all interfaces of its family.
     pub ip: IpAddr,
-    /// This machine may lack it: `-` before it.
+    /// Whether the address is skipped if this machine does not have it. Written as a `-` prefix.
     pub is_optional: bool,
 }
 
 impl Default for Addresses {
-    /// All, as in Redis: `* -::*`.
+    /// All interfaces, as in Redis: `* -::*`.
     fn default() -> Addresses {
         let any_v6 = Address { ip: Ipv6Addr::UNSPECIFIED.into(), is_optional: true };
         Addresses { others: vec![any_v6], ..IpAddr::from(Ipv4Addr::UNSPECIFIED).into() }
@@ -37,8 +37,8 @@ impl From<IpAddr> for Addresses {
 }
 
 impl Addresses {
-    /// Addresses with spaces or commas between them, each an IP address, `*`, `::*` or `localhost`, and optional with a
-    /// `-` before it.
+    /// Parses a list separated by spaces or commas. Each entry is an IP address, `*`, `::*` or `localhost`; a
+    /// `-` prefix marks it as optional.
     pub fn parse(text: &str) -> Option<Addresses> {
         let words = text.split([' ', ',']).filter(|word| !word.is_empty());
         let mut all = words.map(Address::parse).collect::<Option<Vec<_>>>()?.into_iter();
@@ -46,22 +46,24 @@ impl Addresses {
         (addresses.others.len() < ADDRESSES_MAX).then_some(addresses)
     }
 
-    /// All of them, in order.
+    /// Iterates over the addresses in order.
     pub fn iter(&self) -> impl Iterator<Item = Address> {
         std::iter::once(self.first).chain(self.others.iter().copied())
     }
 
-    /// Whether only this machine reaches them.
+    /// Whether all addresses are loopback addresses.
     pub fn are_loopback(&self) -> bool {
         self.iter().all(|address| is_loopback(address.ip))
     }
 
-    /// The address that others are to dial: the first that is not loopback, if there is one.
+    /// The address for remote machines to connect to: the first non-loopback address, or else the first
+    /// address.
     pub fn outer(&self) -> IpAddr {
         self.iter().find(|address| !is_loopback(address.ip)).unwrap_or(self.first).ip
     }
 
-    /// The address that programs on this machine are to dial: loopback, if that reaches any of them.
+    /// The address for local programs to connect to: loopback if it reaches a listener, or else the first
+    /// address.
     pub fn inner(&self) -> IpAddr {
         let loopback = self.iter().find_map(|address| match address.ip {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some(Ipv4Addr::LOCALHOST.into()),
@@ -103,7 +105,7 @@ impl fmt::Display for Addresses {
     }
 }
 
-/// Whether `address` is loopback, IPv4 addresses in IPv6 clothes included.
+/// Whether `address` is a loopback address, including an IPv4-mapped IPv6 one.
 pub fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }

@@ -1,11 +1,11 @@
-//! Why a setting was refused: which one, where it stood, what it should be.
+//! Configuration errors. Each names the setting, its source and the expected value.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// Where a setting stood.
+/// The source of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// `--name` on the command line.
@@ -15,7 +15,7 @@ pub enum Origin {
     /// A key of the TOML file.
     File {
         path: PathBuf,
-        /// The key as written there.
+        /// The key as written in the file.
         key: String,
     },
     /// `CONFIG SET`.
@@ -39,59 +39,59 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Why settings were refused.
+/// An error in loading, changing or rewriting the configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// There is no setting of that name.
+    /// No setting has this name.
     #[error("unknown setting: {origin}{}", suggestion(.closest))]
     Unknown {
         origin: Origin,
-        /// The setting that was perhaps meant.
+        /// The most similar setting name, offered as a suggestion.
         closest: Option<&'static str>,
     },
-    /// The value is not of the setting's kind.
+    /// The value is invalid for the setting.
     #[error("bad value for {origin}: '{value}'; it must be {expected}")]
     BadValue {
         origin: Origin,
-        /// The refused value; `<hidden>` for passwords.
+        /// The rejected value, or `<hidden>` for secrets.
         value: String,
-        /// What the value should be.
+        /// A description of the valid values.
         expected: &'static str,
     },
-    /// The setting cannot change while the node runs.
+    /// The setting cannot be changed at runtime.
     #[error("{name} can't be changed while the node runs")]
     Immutable {
-        /// The setting, as CONFIG SET named it.
+        /// The setting's name as passed to CONFIG SET.
         name: String,
     },
     /// CONFIG SET names a parameter twice.
     #[error("{name} is given twice")]
     Duplicate {
-        /// The parameter, as it was named the second time.
+        /// The parameter's name as spelled in its second occurrence.
         name: String,
     },
-    /// The parameter exists for Redis's clients only and has one value.
+    /// The parameter exists only for Redis compatibility and has a fixed value.
     #[error("Gyre keeps {name} at '{value}'")]
     Fixed { name: &'static str, value: String },
-    /// Redis's one limit is two here.
+    /// `maxmemory` cannot be set: Gyre splits it into `max-data` and `memory`.
     #[error("keys are on disk: max-data limits them, and memory the caches")]
     MaxMemory,
-    /// More clients than the system has files for.
+    /// `maxclients` exceeds what the open file limit allows.
     #[error(
         "The operating system is not able to handle the specified number of clients, try with {possible}"
     )]
     TooManyClients {
-        /// How many there may be.
+        /// The largest possible `maxclients`.
         possible: usize,
     },
     /// Two settings contradict each other.
     #[error("{0}")]
     Contradiction(String),
-    /// The file is not TOML.
+    /// The file is not valid TOML.
     #[error("{path} is not valid TOML: {reason}", path = .path.display())]
     Syntax {
         path: PathBuf,
-        /// What the TOML parser says, with the line.
+        /// The TOML parser's message, including the line number.
         reason: String,
     },
     /// The file could not be read or written.
@@ -103,7 +103,8 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// The error of `CONFIG SET` or `CONFIG REWRITE` in RESP, code included, in Redis's words where it has some.
+    /// The RESP error reply for `CONFIG SET` or `CONFIG REWRITE`, including the error code. Uses Redis's
+    /// wording where Redis has an equivalent error.
     pub fn reply_text(&self) -> String {
         match self {
             ConfigError::Unknown { origin: Origin::Command(name), .. } => {
@@ -127,7 +128,7 @@ fn failed(name: &str, why: &str) -> String {
     format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
 }
 
-/// Why `value` is not what is `expected`, in Redis's words for a number and for a choice.
+/// Explains why `value` does not match `expected`, using Redis's wording for integers and enums.
 fn reason(value: &str, expected: &str) -> String {
     match expected.split(' ').next() {
         Some("between") if value.parse::<i64>().is_err() => {

@@ -1,20 +1,20 @@
-//! Which events of keys are published (`notify-keyspace-events`).
+//! The `notify-keyspace-events` setting, which selects the keyspace notifications to publish.
 
 use std::fmt;
 
-/// All classes, and then the channels, in the order in which they are shown.
+/// The event classes followed by the channel types, in display order.
 const LETTERS: &str = "g$lshzxetdnKE";
-/// How many of them `A` stands for.
+/// Number of leading classes that the alias `A` covers.
 const ALL: usize = 10;
 /// The bits of `K` and `E`.
 const CHANNELS: u16 = 0b11 << 11;
 
-/// Classes of events, and by which channels they are told.
+/// A set of event classes and of the channel types (keyspace, keyevent) on which they are published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyEvents(u16);
 
 impl KeyEvents {
-    /// Redis's letters, in any order. There are no events of keys that are missing (`m`).
+    /// Parses Redis's flag letters, in any order. Key miss events (`m`) are not supported.
     pub fn parse(text: &str) -> Option<KeyEvents> {
         let bit = |letter| match letter {
             'A' => Some((1 << ALL) - 1),
@@ -23,12 +23,12 @@ impl KeyEvents {
         text.chars().try_fold(KeyEvents(0), |KeyEvents(bits), letter| Some(KeyEvents(bits | bit(letter)?)))
     }
 
-    /// Whether the class, or the channel, of this letter is chosen.
+    /// Whether the event class or channel type with this letter is enabled.
     pub fn has(self, letter: char) -> bool {
         LETTERS.find(letter).is_some_and(|at| self.0 & 1 << at != 0)
     }
 
-    /// Whether anything is published. Every command asks that.
+    /// Whether any channel type is enabled. Checked for every command.
     #[inline]
     pub fn are_any(self) -> bool {
         self.0 & CHANNELS != 0

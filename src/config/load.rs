@@ -1,4 +1,4 @@
-//! The sources of settings merged: flags, environment, file, defaults.
+//! Loads the configuration by merging flags, environment variables, the config file and defaults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,18 +11,19 @@ use super::memory;
 use super::rules;
 use super::table::{SETTINGS, Setting, find};
 
-/// What all variables that are read begin with.
+/// Prefix of the environment variables that hold settings.
 pub const VARIABLE_PREFIX: &str = "GYRE_";
 
-/// The name of the flag, and of the variable, that names the file.
+/// Name of the flag and environment variable that give the path of the config file.
 const FILE_SETTING: &str = "config";
 
-/// A value of a setting and where it stood.
+/// Explicitly set values and their sources, by setting name.
 type Given = BTreeMap<&'static str, (Origin, String)>;
 
 impl Config {
-    /// The settings from `flags` (names without dashes in front), `variables` of the environment (those that do not
-    /// begin with `GYRE_` are ignored), the file that either names as `config`, and the defaults.
+    /// Loads the configuration from, in order of precedence: `flags` (names without leading dashes), the
+    /// environment `variables` that start with `GYRE_`, the file that either one names as `config`, and the
+    /// defaults.
     pub fn load(
         flags: impl IntoIterator<Item = (String, String)>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -52,7 +53,8 @@ impl Config {
 
         let mut config = Config { file, ..Config::default() };
         config.set_memory(memory::part_of(1));
-        // In the order of the table, not of the sources: the peer port follows the port.
+        // Apply in table order, not source order: some settings derive from earlier ones, such as `peer-port`
+        // from `port`.
         for setting in SETTINGS {
             if let Some((origin, value)) = given.remove(setting.name) {
                 apply(&mut config, setting, &value, origin)?;
@@ -66,12 +68,13 @@ impl Config {
     }
 }
 
-/// One core is left free: a worker that shares its own with a flush keeps all its clients waiting for a slice of time.
+/// The default worker count leaves one core free: a worker that shares its core with a memtable flush stalls
+/// all its clients for a scheduler time slice.
 pub(super) fn workers_default() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
 
-/// Sets one setting from text.
+/// Parses `value` and stores it in `config`.
 pub(super) fn apply(
     config: &mut Config,
     setting: &Setting,
@@ -93,7 +96,7 @@ fn insert(given: &mut Given, name: &str, origin: Origin, value: String) -> Resul
     Ok(())
 }
 
-/// The setting whose name is most like `name`, if any is.
+/// The setting name most similar to `name`, if any is close enough.
 pub(super) fn closest(name: &str) -> Option<&'static str> {
     let names = SETTINGS.iter().map(|setting| (strsim::jaro_winkler(setting.name, name), setting.name));
     names.filter(|(likeness, _)| *likeness > 0.85).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
@@ -117,7 +120,7 @@ fn read_file(path: &Path) -> Result<Given, ConfigError> {
     Ok(given)
 }
 
-/// The TOML document at `path`.
+/// Reads and parses the TOML file at `path`.
 pub(super) fn read_document(path: &Path) -> Result<DocumentMut, ConfigError> {
     let text = std::fs::read_to_string(path)
         .map_err(|source| ConfigError::Access { path: path.to_path_buf(), source })?;
@@ -127,7 +130,7 @@ pub(super) fn read_document(path: &Path) -> Result<DocumentMut, ConfigError> {
     })
 }
 
-/// The text of an item, as the table's parsers take it.
+/// Converts a TOML item to the text form that the settings table parses.
 pub(super) fn item_text(item: &Item) -> Option<String> {
     item.as_value().and_then(text_of)
 }
@@ -251,7 +254,7 @@ mod tests {
         let double = sizes(&[("memory", "1gb")]);
         assert_eq!(double.0, 2 * memtable);
         assert!(double.1.abs_diff(2 * block_cache) + double.2.abs_diff(2 * row_cache) < 1 << 10);
-        // Whatever comes first.
+        // An explicit size wins regardless of flag order.
         let given = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
         assert_eq!(given, (memtable, block_cache, 7 << 20));
         assert_eq!(load(&[], &[]).unwrap().memory, memory::part_of(1));

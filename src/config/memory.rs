@@ -1,47 +1,47 @@
-//! How much memory there is, and how a node divides its part of it.
+//! Detects the available memory and divides a node's memory budget among caches and memtables.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::Config;
 
-/// The least that `memory` may be.
+/// Minimum value of the `memory` setting, in bytes.
 pub const MEMORY_MIN: usize = 32 << 20;
-/// What a node needs beside caches and memtables, however little there is.
+/// Fixed overhead of a node in addition to caches and memtables, in bytes.
 const RESERVE: usize = 128 << 20;
-/// A node takes this part of the rest, unless it is told otherwise. The other half is for what comes and goes (clients,
-/// messages, flushes, compactions), for what the allocator keeps, and for the system's cache of files.
+/// By default, `memory` is what remains after the reserve, divided by this. The other half is left for
+/// transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS page cache.
 const PART_TAKEN: usize = 2;
-/// What is taken for the machine's memory where the system does not tell.
+/// Assumed physical memory if the OS does not report it, in bytes.
 const MACHINE_UNKNOWN: usize = 2 << 30;
-/// A memtable is this part of `memory`. Up to three are full at a time.
+/// A memtable's size is `memory` divided by this. Up to three memtables can be full at a time.
 const MEMTABLE_PART: usize = 16;
 const MEMTABLES: usize = 3;
-/// Larger memtables make writes no faster, and a start after a crash slower.
+/// Larger memtables do not speed up writes, and slow down crash recovery.
 const MEMTABLE_MAX: usize = 64 << 20;
-/// This part of the row cache comes on top of it, for which keys there are.
+/// Tracking which keys exist takes additional memory: the row cache size divided by this.
 const KEYS_PART: usize = 32;
-/// Eight bytes for each key of 128.
+/// Access tracking for eviction takes 8 bytes per 128-byte key.
 const USAGE_PART: usize = 16;
 /// Requests in progress may hold this fraction of `memory`, in addition to it.
 const REQUESTS_PART: usize = 4;
-/// They may always hold a value of the default `proto-max-bulk-len`, and some more.
+/// Minimum request budget: one value of the default `proto-max-bulk-len`, plus headroom.
 const REQUESTS_BYTES_MIN: usize = 640 << 20;
 
-/// How much memory this process may use, in bytes: the machine's, or what the tightest control group around it allows (a
-/// container, a unit of systemd).
+/// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
+/// enclosing cgroup (a container or systemd unit).
 pub fn available() -> usize {
     available_by(&|path| fs::read_to_string(path).ok())
 }
 
-/// The `memory` of each of `nodes` that share what there is.
+/// The default `memory`, in bytes, for each of `nodes` nodes that share this machine.
 pub fn part_of(nodes: usize) -> usize {
     let nodes = nodes.max(1);
     (available().saturating_sub(RESERVE * nodes) / PART_TAKEN / nodes).max(MEMORY_MIN)
 }
 
 impl Config {
-    /// Sets `memory`, and the sizes that are parts of it.
+    /// Sets `memory` and the memtable and cache sizes derived from it.
     pub(super) fn set_memory(&mut self, memory: usize) {
         self.memory = memory;
         self.memtable_size = (memory / MEMTABLE_PART).min(MEMTABLE_MAX);
@@ -50,7 +50,7 @@ impl Config {
         self.row_cache_size = caches / 3 * 2 / (1 + KEYS_PART) * KEYS_PART;
     }
 
-    /// What it may take to know which keys are read, if they are evicted by that. It comes on top.
+    /// Bytes allowed for tracking key accesses, if the eviction policy needs that. Not included in `memory`.
     pub fn usage_size(&self) -> usize {
         (self.max_data.min(self.memory) / USAGE_PART).max(1 << 20)
     }
@@ -61,8 +61,8 @@ impl Config {
         (self.memory / REQUESTS_PART).max(REQUESTS_BYTES_MIN).max(longest_value)
     }
 
-    /// What caches and memtables may take together, in bytes: `memory`, unless one of its parts was given. With the row cache
-    /// comes what it knows of keys that it does not hold.
+    /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
+    /// explicitly. Includes the row cache's existence information for uncached keys.
     pub fn memory_taken(&self) -> usize {
         [
             MEMTABLES * self.memtable_size,
@@ -81,13 +81,14 @@ fn available_by(read: &dyn Fn(&Path) -> Option<String>) -> usize {
         total.split_whitespace().next()?.parse::<usize>().ok()?.checked_mul(1024)
     });
     let limits = limit_files(&read(Path::new("/proc/self/cgroup")).unwrap_or_default());
-    // A group without a limit says "max", or a number that no machine has.
+    // A cgroup without a limit reports "max", or a number larger than any machine's memory.
     let limits = limits.iter().filter_map(|file| read(file)?.trim().parse().ok());
     limits.chain([machine.unwrap_or(MACHINE_UNKNOWN)]).min().unwrap_or(MACHINE_UNKNOWN)
 }
 
-/// Where the limits of the groups stand that `groups`, the text of `/proc/self/cgroup`, names, and of those around them. In a
-/// container that may not see its own place the names are those of the machine, and the container's group is the root.
+/// Paths of the memory limit files of the cgroups named in `groups` (the contents of `/proc/self/cgroup`) and
+/// of their ancestors. In a container without a cgroup namespace, the names are the host's, but the
+/// container's own cgroup is mounted as the root.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

@@ -1,9 +1,11 @@
-//! The settings of a server: one struct, one table of parameters, four sources.
+//! Server configuration: one struct, one table of settings, four sources.
 //!
-//! A setting has one name everywhere: the flag `--max-clock-drift`, the variable `GYRE_MAX_CLOCK_DRIFT`, the TOML
-//! key `max-clock-drift` and the `CONFIG` parameter `max-clock-drift`. A flag wins over a variable, a variable over
-//! the file, the file over the default. [`table`] has one row for each; [`load`] merges the sources; [`view`] is
-//! what CONFIG GET and SET see; [`rewrite`] is CONFIG REWRITE; [`rules`] are the checks that span settings.
+//! A setting has the same name everywhere: the flag `--max-clock-drift`, the environment variable
+//! `GYRE_MAX_CLOCK_DRIFT`, the TOML key `max-clock-drift` and the `CONFIG` parameter `max-clock-drift`. Flags
+//! override variables, variables override the file, and the file overrides the defaults.
+//!
+//! [`table`] declares the settings, [`load`] merges the sources, [`view`] implements CONFIG GET and SET,
+//! [`rewrite`] implements CONFIG REWRITE, and [`rules`] validates combinations of settings.
 
 pub mod addresses;
 pub mod error;
@@ -40,169 +42,174 @@ pub use events::KeyEvents;
 pub use rules::{peer_bind, protected_mode_denies};
 pub use value::{ClientCertificates, ClientMode, LogFormat, LogLevel, OutputLimit, OutputLimits, Secret};
 
-/// What is added to the client port to make the peer port when `peer-port` is not given.
+/// Offset of the default `peer-port` from the client port.
 pub const PEER_PORT_OFFSET: u16 = 10_000;
-/// What `http-port` has over `port` unless it is given.
+/// Offset of the default `http-port` from the client port.
 pub const HTTP_PORT_OFFSET: u16 = 1_000;
 
-/// The settings of one node. Sizes are bytes; times carry their unit in the name.
+/// The settings of one node. Sizes are in bytes; durations have their unit in the name.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where the data lives. Created if missing.
+    /// The data directory. Created if missing.
     pub dir: PathBuf,
     /// The addresses clients connect to.
     pub bind: Addresses,
-    /// The client port; 0 = none, and clients come by TLS only.
+    /// The plaintext client port; 0 = disabled, so clients must use TLS.
     pub port: u16,
-    /// The port of clients that speak TLS; 0 = none.
+    /// The TLS client port; 0 = disabled.
     pub tls_port: u16,
-    /// The addresses peers connect to, if asked for; [`peer_bind`] says which ones to use.
+    /// The configured addresses of the peer port, if any. [`peer_bind`] returns the effective ones.
     pub peer_bind: Option<Addresses>,
-    /// The peer port. Unless given, [`Config::client_port`] + 10,000.
+    /// The peer port. Defaults to [`Config::client_port`] + 10,000.
     pub peer_port: u16,
-    /// Peer addresses of nodes to find the cluster by; this node's own among them is harmless.
+    /// Peer addresses of the seed nodes, used to discover the cluster. May include this node's own address.
     pub seeds: Vec<Endpoint>,
-    /// Replicas of each key when this node forms a new cluster; afterwards the topology document decides.
+    /// Replicas per key, used only when this node bootstraps a new cluster. Afterward the topology holds the
+    /// value.
     pub replication_factor: usize,
-    /// A fixed node id; drawn at the first start and kept in `dir` when unset.
+    /// A fixed node ID. If unset, one is generated at the first start and persisted in `dir`.
     pub node_id: Option<NodeId>,
     /// The failure domain of this node; empty when unset.
     pub rack: String,
-    /// The host that clients are told to dial (NAT, containers).
+    /// The host advertised to clients (for NAT and containers).
     pub announce_host: Option<String>,
-    /// The client port that clients are told to dial.
+    /// The client port advertised to clients.
     pub announce_port: Option<u16>,
-    /// The same, of clients that speak TLS.
+    /// The TLS port advertised to clients.
     pub announce_tls_port: Option<u16>,
-    /// The host that peers are told to dial; what the peer port is bound to when unset.
+    /// The host advertised to peers. Defaults to the peer port's bind address.
     pub announce_peer_host: Option<String>,
-    /// The peer port that peers are told to dial.
+    /// The peer port advertised to peers.
     pub announce_peer_port: Option<u16>,
-    /// Nodes of different cluster names never join.
+    /// Nodes with different cluster names never join the same cluster.
     pub cluster_name: String,
-    /// What peers prove to each other; empty when unset.
+    /// The shared secret with which peers authenticate each other; empty when unset.
     pub cluster_secret: Secret,
-    /// What they may prove instead, while that changes; empty when unset.
+    /// A second secret that is accepted from peers during secret rotation; empty when unset.
     pub cluster_secret_also: Secret,
     /// The clients' password; empty when unset.
     pub requirepass: Secret,
-    /// Serve loopback only while there is no password.
+    /// Accept only loopback clients while no password is set.
     pub protected_mode: bool,
-    /// The certificates by which this node is known, its own first, in PEM; empty when unset, as are the next two.
+    /// This node's PEM certificate chain, leaf first. Empty when unset, as are the next two paths.
     pub tls_cert_file: PathBuf,
-    /// The key of the first.
+    /// The private key of the leaf certificate.
     pub tls_key_file: PathBuf,
-    /// Whom this node trusts.
+    /// The trusted CA certificates.
     pub tls_ca_cert_file: PathBuf,
-    /// Whether clients that speak TLS must show a certificate.
+    /// Whether TLS clients must present a certificate.
     pub tls_auth_clients: ClientCertificates,
-    /// Whether links between nodes are encrypted, and both ends show a certificate.
+    /// Whether peer connections use mutual TLS.
     pub tls_cluster: bool,
-    /// Whom this node trusts on these links, if not the same as for clients; empty when unset.
+    /// The CA certificates trusted for peer connections, if different from those for clients; empty when
+    /// unset.
     pub tls_cluster_ca_cert_file: PathBuf,
-    /// Client connections at most.
+    /// Maximum number of client connections.
     pub maxclients: usize,
-    /// Worker threads; at least 1 once loaded.
+    /// Number of worker threads; at least 1 after loading.
     pub workers: usize,
-    /// Databases of SELECT, 1 to 256.
+    /// Number of logical databases for SELECT, 1 to 254.
     pub databases: usize,
-    /// When an acknowledged write is on the disk.
+    /// When acknowledged writes are synced to disk.
     pub appendfsync: FsyncPolicy,
-    /// What caches and memtables may take together; the three below are parts of it unless given.
+    /// Total budget for caches and memtables. The next three sizes are derived from it unless set explicitly.
     pub memory: usize,
-    /// RocksDB's memtable.
+    /// Size of a RocksDB memtable.
     pub memtable_size: usize,
-    /// RocksDB's block cache.
+    /// Size of RocksDB's block cache.
     pub block_cache_size: usize,
-    /// The cache of newest rows.
+    /// Size of the row cache, which holds the latest rows of keys.
     pub row_cache_size: usize,
-    /// Free bytes on the disk below which no values are written; 0 = a tenth of it, 2 GiB at most.
+    /// Free disk space below which writes of values are rejected; 0 = a tenth of the disk, at most 2 GiB.
     pub disk_reserve: usize,
-    /// What keys and values may weigh; 0 = any amount.
+    /// Limit on the total size of keys and values; 0 = no limit.
     pub max_data: usize,
-    /// Which keys go beyond that.
+    /// The eviction policy that applies at `max_data`.
     pub maxmemory_policy: Policy,
-    /// The longest argument of a request, and the longest string that commands make.
+    /// Maximum length of a request argument, and of a string that a command produces.
     pub proto_max_bulk_len: usize,
-    /// Requests that a client may send while it takes no replies.
+    /// Limit on the request bytes buffered for a client that is not reading its replies.
     pub client_query_buffer_limit: usize,
-    /// Replies a client may leave unread.
+    /// Limits on a client's unread replies.
     pub client_output_buffer_limit: OutputLimits,
     /// Idle clients are closed after this long; 0 = never.
     pub timeout_seconds: u64,
-    /// Seconds between TCP keepalive probes; 0 = none.
+    /// Seconds between TCP keepalive probes; 0 = disabled.
     pub tcp_keepalive_seconds: u64,
-    /// The read level of a new connection.
+    /// The read consistency level of a new connection.
     pub read_consistency: Consistency,
-    /// The write level of a new connection.
+    /// The write consistency level of a new connection.
     pub write_consistency: Consistency,
-    /// Whether stand-ins count for a new connection.
+    /// Whether a new connection uses sloppy quorums, in which fallback replicas count.
     pub quorum_mode: Quorums,
-    /// How long a node may be down before hints for it are no longer kept.
+    /// How long a node may be down before hints are no longer stored for it.
     pub hint_window_seconds: u64,
-    /// Bytes that all hints of this node may take.
+    /// Limit on the total size of the hints stored on this node.
     pub max_hint_bytes: usize,
-    /// Keys a second that this node hands over to nodes that missed them.
+    /// Rate limit of hinted handoff from this node, in keys per second.
     pub hint_replay_rate: u32,
-    /// Seconds between two passes over the keys that have expired.
+    /// Seconds between passes of the expiry sweeper.
     pub ttl_sweep_interval_seconds: u64,
-    /// How old a copy may become that a client keeps, in milliseconds.
+    /// Maximum staleness of a client-side cache entry, in milliseconds.
     pub tracking_staleness_ms: u64,
-    /// How many such copies are remembered.
+    /// Maximum number of client-side cache entries that this node tracks.
     pub tracking_table_max_keys: usize,
-    /// Which events of keys are published.
+    /// The keyspace notifications to publish.
     pub notify_keyspace_events: KeyEvents,
-    /// Age in seconds at which the record of a deletion may go, once all replicas have agreed that they have it.
+    /// Minimum age of a tombstone before GC, in seconds. All replicas must also have confirmed that they have
+    /// it.
     pub tombstone_grace_seconds: Option<u64>,
-    /// Seconds between two comparisons of what two nodes both keep; 0 = only when asked to, and of marked slots.
+    /// Seconds between anti-entropy sessions with each peer; 0 = only on request, and for slots marked for
+    /// repair.
     pub repair_interval_seconds: u64,
-    /// Records a second that this node sends and takes in for repair.
+    /// Rate limit of anti-entropy, in records per second sent and received by this node.
     pub repair_rate: u32,
-    /// Records a second that a node sends and takes in while the ring changes.
+    /// Rate limit of streaming during ring transitions, in records per second sent and received by this node.
     pub fill_rate: u32,
-    /// After so many seconds the others replace a node that is down; 0: never.
+    /// Seconds of downtime after which the other nodes replace a node; 0 = never.
     pub replace_after_seconds: u64,
-    /// Above which phi a silent peer is taken for dead.
+    /// The phi accrual failure detector's threshold, above which a peer is considered down.
     pub phi_threshold: f64,
-    /// Milliseconds between two rounds of gossip.
+    /// Milliseconds between gossip rounds.
     pub gossip_interval_ms: u64,
-    /// What HELLO and INFO say about the mode.
+    /// The server mode that HELLO and INFO report.
     pub client_mode: ClientMode,
-    /// The port of the HTTP front, if it was given; 0 = off. See [`Config::http_port`].
+    /// The HTTP port, if set explicitly; 0 = disabled. See [`Config::http_port`].
     pub http_port: Option<u16>,
-    /// The port of the HTTP front by TLS; 0 = none.
+    /// The HTTPS port; 0 = disabled.
     pub tls_http_port: u16,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
     /// How far a peer's clock may be ahead.
     pub max_clock_drift_ms: u64,
-    /// How long replicas have to answer before the client gets `-TIMEOUT`.
+    /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,
-    /// How long a peer whose link stands still is waited for.
+    /// How long to wait for a peer whose connection makes no progress.
     pub stall_timeout_ms: u64,
     /// How long a script may run before it is stopped; 0 for no limit.
     pub script_timeout_ms: u64,
-    /// Ring tokens of this node.
+    /// Number of virtual nodes (ring tokens) of this node.
     pub vnodes: usize,
-    /// How long the set of fresh nodes must stay the same before they form a ring.
+    /// How long the set of new nodes must be stable before they bootstrap a cluster.
     pub forming_settle_ms: u64,
     /// Commands slower than this many microseconds enter SLOWLOG; 0 = all, negative = none.
     pub slowlog_log_slower_than_micros: i64,
-    /// Entries of SLOWLOG.
+    /// Maximum number of SLOWLOG entries.
     pub slowlog_max_len: usize,
-    /// Entries of `ACL LOG`.
+    /// Maximum number of `ACL LOG` entries.
     pub acllog_max_len: usize,
-    /// Events at least this slow enter LATENCY; 0 = none.
+    /// Events at least this slow are recorded for LATENCY; 0 = disabled.
     pub latency_monitor_threshold_ms: u64,
-    /// Client connections that the system's limit of open files leaves room for; found out at the start.
+    /// Number of client connections that the open file limit allows, determined at startup.
     pub clients_possible: usize,
     /// The file given by `--config`, which CONFIG REWRITE writes.
     pub file: Option<PathBuf>,
-    /// Parameters that CONFIG SET changed since the start.
+    /// Settings changed by CONFIG SET since startup.
     pub changed: BTreeSet<&'static str>,
 }
 
-/// `memory` where nobody has asked how much there is: [`Config::load`] does.
+/// The value of `memory` in `Config::default()`. [`Config::load`] replaces it with one based on the available
+/// memory.
 const MEMORY_UNASKED: usize = 1 << 30;
 
 impl Default for Config {
@@ -292,47 +299,50 @@ impl Default for Config {
 }
 
 impl Config {
-    /// `tombstone-grace`, as it was given or follows. A cache deletes as fast as it is written, and cannot remember that for days.
+    /// The effective `tombstone-grace`. The default is shorter for a cache, which evicts keys as fast as they
+    /// are written and cannot keep those tombstones for days.
     pub fn tombstone_grace_seconds(&self) -> u64 {
         const OF_A_CACHE: u64 = 3_600;
         let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, Policy::AllKeys(_));
         self.tombstone_grace_seconds.unwrap_or(if is_cache { OF_A_CACHE } else { GRACE_DEFAULT.as_secs() })
     }
 
-    /// The port that others follow: that of clients, or the one for TLS if there is no other.
+    /// The port from which the default peer and HTTP ports derive: `port`, or `tls-port` if `port` is 0.
     pub fn client_port(&self) -> u16 {
         if self.port == 0 { self.tls_port } else { self.port }
     }
 
-    /// Whether nodes have a CA of their own.
+    /// Whether peer connections have a dedicated CA.
     pub fn has_cluster_ca(&self) -> bool {
         !self.tls_cluster_ca_cert_file.as_os_str().is_empty()
     }
 
-    /// Whether a peer must prove to be a node: by the secret, or by a certificate that no client has.
+    /// Whether peers must authenticate as nodes, with the cluster secret or with a certificate from the
+    /// dedicated CA.
     pub fn are_peers_proven(&self) -> bool {
         !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
     }
 
-    /// The secret that both sides of a peer link must know. Without another proof it is `requirepass`, because a peer
-    /// can read and write everything.
+    /// The secret that both ends of a peer connection must know. Falls back to `requirepass` if peers have no
+    /// other authentication, because a peer can read and write all data.
     pub fn peer_secret(&self) -> &Secret {
         if self.are_peers_proven() { &self.cluster_secret } else { &self.requirepass }
     }
 
-    /// Whether anything speaks TLS.
+    /// Whether TLS is enabled on any port.
     pub fn uses_tls(&self) -> bool {
         self.tls_port != 0 || self.tls_http_port != 0 || self.tls_cluster
     }
 
-    /// The port of the HTTP front; `None` if it is off, or no port is left for it.
+    /// The effective HTTP port, or `None` if HTTP is disabled or the default port is out of range or used by
+    /// another listener.
     pub fn http_port(&self) -> Option<u16> {
         let port = self.http_port.or_else(|| self.client_port().checked_add(HTTP_PORT_OFFSET));
         let others = [self.tls_port, self.peer_port, self.tls_http_port];
         port.filter(|port| *port != 0 && (self.http_port.is_some() || !others.contains(port)))
     }
 
-    /// The levels of a new connection.
+    /// The consistency levels of a new connection.
     pub fn levels(&self) -> Levels {
         Levels { read: self.read_consistency, write: self.write_consistency, quorums: self.quorum_mode }
     }

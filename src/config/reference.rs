@@ -1,11 +1,11 @@
-//! The settings in docs/configuration.md are those of the table.
+//! Checks that docs/configuration.md matches the settings table.
 
 use super::Config;
 use super::table::SETTINGS;
 
 const DOCUMENT: &str = include_str!("../../docs/configuration.md");
 
-/// The rows of the document's table.
+/// The expected rows of the Markdown table.
 fn rows() -> String {
     let defaults = Config::default();
     let row = |setting: &super::table::Setting| {

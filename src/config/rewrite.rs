@@ -1,4 +1,4 @@
-//! CONFIG REWRITE: the settings back into the file they came from.
+//! CONFIG REWRITE: writes the current settings back to the config file.
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,9 +13,12 @@ use super::memory;
 use super::table::{SETTINGS, Setting};
 
 impl Config {
-    /// Writes what differs from the defaults, and what CONFIG SET changed, into the file of `--config`. Comments, order
-    /// and what did not change stay as they are. The new file is complete on the disk before it takes the old one's
-    /// place, and keeps its permissions. A password that came by flag or variable stays out of the file.
+    /// Writes the settings that differ from their defaults, or were changed by CONFIG SET, to the `--config`
+    /// file.
+    ///
+    /// Preserves comments, order, unchanged entries and file permissions. The new file is synced before it
+    /// atomically replaces the old one. A secret passed by flag or environment variable is not added to the
+    /// file.
     pub fn rewrite(&self) -> Result<(), ConfigError> {
         let path = self.file.as_deref().ok_or(ConfigError::NoFile)?;
         let mut document = read_document(path)?;
@@ -39,15 +42,15 @@ impl Config {
         }
     }
 
-    /// Whether the file's `item` already gives the setting this value, perhaps in other words (`64mb`).
+    /// Whether the file's `item` already parses to the value `text`, perhaps in another notation (`64mb`).
     fn says(&self, setting: &Setting, item: &Item, text: &str) -> bool {
         let mut parsed = Config::default();
         let written = item_text(item).and_then(|item| (setting.write)(&mut parsed, &item));
         written.is_some() && (setting.read)(&parsed) == text
     }
 
-    /// Whether the setting has the value that it has when it is not given. Some follow from others or from the machine: to
-    /// write them would freeze them.
+    /// Whether the setting has its default value. Some defaults derive from other settings or from the
+    /// machine, and writing them to the file would pin them.
     fn is_default(&self, setting: &Setting) -> bool {
         let is_as_in = |other: &Config| (setting.read)(self) == (setting.read)(other);
         match setting.name {
@@ -66,7 +69,7 @@ impl Config {
     }
 }
 
-/// `text` as the TOML that reads best: numbers bare, lists as arrays, all else quoted.
+/// Converts `text` to the most natural TOML type: an integer, an array for lists, or else a string.
 fn toml_item(setting: &Setting, text: &str) -> Item {
     if setting.name == "seeds" {
         return value(text.split(',').filter(|seed| !seed.is_empty()).collect::<Array>());
@@ -77,9 +80,9 @@ fn toml_item(setting: &Setting, text: &str) -> Item {
     }
 }
 
-/// Puts `bytes` in place of the file at `path`, all or nothing.
+/// Atomically replaces the contents of the file at `path` with `bytes`.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // A symbolic link stays one: its target is replaced.
+    // If the path is a symbolic link, keep the link and replace its target.
     let path = fs::canonicalize(path)?;
     let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -1,4 +1,4 @@
-//! Rules that span settings, and the protection that follows from them.
+//! Validation across settings, and protected mode.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,7 +6,7 @@ use super::addresses::is_loopback;
 use super::error::ConfigError;
 use super::{Addresses, ClientCertificates, Config};
 
-/// What a client from elsewhere gets in protected mode, before its connection is closed.
+/// The error that a remote client receives in protected mode, before its connection is closed.
 pub const PROTECTED_MODE_TEXT: &str = "DENIED Gyre is running in protected mode because protected mode is enabled \
 and no password is set for clients. In this mode connections are only accepted from the loopback interface. If you \
 want to connect from external computers to Gyre you may adopt one of the following solutions: 1) Just disable \
@@ -18,14 +18,14 @@ editing the Gyre configuration file, and setting the protected mode option to 'n
 password with '--requirepass'. NOTE: You only need to do one of the above things in order for the server to start \
 accepting connections from the outside.";
 
-/// Whether a client at `peer` is turned away with [`PROTECTED_MODE_TEXT`]: protected mode is on, there is no password,
-/// and the client is not on this machine.
+/// Whether a client at `peer` is rejected with [`PROTECTED_MODE_TEXT`]: protected mode is on, no password is
+/// set, and the client is not on loopback.
 pub fn protected_mode_denies(config: &Config, peer: IpAddr) -> bool {
     config.protected_mode && config.requirepass.is_empty() && !is_loopback(peer)
 }
 
-/// The addresses of the peer port: `peer-bind`, or else `bind`; but loopback as long as peers prove nothing,
-/// since whoever reaches the peer port could read and write everything.
+/// The effective addresses of the peer port: `peer-bind`, or else `bind`. Restricted to loopback unless peers
+/// are authenticated, because the peer port gives read and write access to all data.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
     let wanted = config.peer_bind.as_ref().unwrap_or(&config.bind);
     match &config.peer_bind {
@@ -38,7 +38,7 @@ pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
     }
 }
 
-/// Checks what no single setting can know.
+/// Validates the constraints that involve more than one setting.
 pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     peer_bind(config)?;
     if config.maxclients > config.clients_possible {
@@ -81,7 +81,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Whoever speaks TLS needs a certificate, and whoever asks for one somebody to trust.
+/// Checks that TLS has a certificate and key, and a CA wherever certificates are verified.
 fn check_tls(config: &Config) -> Result<(), ConfigError> {
     if config.has_cluster_ca() && !config.tls_cluster {
         return Err(ConfigError::Contradiction("tls-cluster-ca-cert-file needs tls-cluster yes".into()));

@@ -1,4 +1,5 @@
-//! The table of settings: one row each, from which flags, variables, file keys, CONFIG and the help text follow.
+//! The settings table. Flags, environment variables, file keys, CONFIG parameters and help text all derive
+//! from it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,29 +15,29 @@ use super::value::{ClientCertificates, ClientMode, LogFormat, LogLevel, Secret, 
 use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
 
 pub struct Setting {
-    /// Its name in kebab case.
+    /// The name, in kebab case.
     pub name: &'static str,
-    /// What stands for its value in the help text.
+    /// The placeholder for the value in the help text.
     pub value_name: &'static str,
     /// One line of help.
     pub help: &'static str,
-    /// What its value must be, to follow "it must be".
+    /// A description of the valid values, which completes "it must be".
     pub expected: &'static str,
-    /// Whether CONFIG SET may change it while the node runs.
+    /// Whether CONFIG SET may change the setting at runtime.
     pub runtime: bool,
-    /// Its value as text, in a form that `write` accepts.
+    /// Formats the current value in a form that `write` accepts.
     pub read: fn(&Config) -> String,
-    /// Sets it from text; `None` if the text is not a value of it.
+    /// Parses and stores a value. Returns `None` if the text is invalid.
     pub write: fn(&mut Config, &str) -> Option<()>,
 }
 
 impl Setting {
-    /// Whether its value must never be logged nor copied from one source to another.
+    /// Whether the value is a secret, which must never be logged or copied from one source to another.
     pub fn is_secret(&self) -> bool {
         matches!(self.name, "requirepass" | "cluster-secret" | "cluster-secret-also")
     }
 
-    /// What its default follows from, if it is no fixed value.
+    /// Describes how the default is derived, or returns `None` if it is a constant.
     pub fn default_rule(&self) -> Option<&'static str> {
         match self.name {
             "workers" => Some("one less than there are cores"),
@@ -49,13 +50,13 @@ impl Setting {
     }
 }
 
-/// The setting called `name`, without regard to case.
+/// Looks up a setting by name, ignoring case.
 pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name))
 }
 
-/// A row of [`SETTINGS`]: name, value name, what a value must be, whether CONFIG SET changes it, help, the field as
-/// text, and text into the field.
+/// Builds a row of [`SETTINGS`] from: name, value placeholder, valid values, `runtime` or `start` (whether
+/// CONFIG SET may change it), help, getter and setter.
 macro_rules! setting {
     ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $read:expr, $write:expr) => {
         Setting {
@@ -72,7 +73,7 @@ macro_rules! setting {
     (@runtime start) => { false };
 }
 
-/// A row whose field is plain: `text => value` is its parser, `value => text` its printer.
+/// Builds a row that maps directly to one field, given a formatter and a parser.
 macro_rules! plain {
     ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $field:ident,
      $show:expr, $parse:expr) => {
@@ -167,7 +168,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("appendfsync" "POLICY" "always, everysec or no" start,
         "When a write is on the disk: always before OK, everysec within a second, no when the system likes",
         appendfsync, show_fsync, fsync),
-    // Before its parts, so that those that are given win.
+    // Must precede the sizes derived from it, so that explicit sizes override the derived ones.
     setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" start,
         "Memory for caches and memtables together, from which the three sizes below follow",
         |config| config.memory.to_string(),
@@ -293,9 +294,9 @@ pub static SETTINGS: &[Setting] = &[
         |text| whole(text, 0, i64::MAX.unsigned_abs())),
 ];
 
-/// Changes a port of clients. That of peers follows unless it was given.
+/// Changes a client port, and updates the peer port if it still has its derived default.
 fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
-    // 0 means that none fits; `rules::check` then asks for one.
+    // 0 means that the derived port is out of range; `rules::check` then requires an explicit one.
     let follower = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);
     let follows = config.peer_port == follower(config);
     change(config);
@@ -332,7 +333,7 @@ fn show_level(level: &Consistency) -> String {
     level.name().to_ascii_lowercase()
 }
 
-/// The name of a policy, as `appendfsync` takes it.
+/// The `appendfsync` name of a policy.
 pub fn show_fsync(policy: &FsyncPolicy) -> String {
     match policy {
         FsyncPolicy::Always => "always",
@@ -346,7 +347,7 @@ fn optional<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map(T::to_string).unwrap_or_default()
 }
 
-/// An empty text unsets an optional setting.
+/// Parses an optional setting. An empty string unsets it.
 fn or_unset<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Option<T>> {
     if text.is_empty() { Some(None) } else { parse(text).map(Some) }
 }
@@ -418,7 +419,7 @@ mod tests {
 
     use super::*;
 
-    /// One value a setting takes and two it refuses.
+    /// One valid and two invalid values for each setting.
     const EXAMPLES: &[(&str, &str, [&str; 2])] = &[
         ("dir", "/var/lib/gyre", ["", ""]),
         ("bind", "10.0.0.1", ["host", "10.0.0"]),
@@ -505,7 +506,7 @@ mod tests {
             let mut config = Config::default();
             assert_eq!((setting.write)(&mut config, good), Some(()), "{name} {good}");
             let shown = (setting.read)(&config);
-            // A node id is shown with 24 more digits.
+            // A node ID is displayed with 24 more digits.
             assert!(
                 shown == *good || (*name == "node-id" && shown.starts_with(good)),
                 "{name} reads {shown}"

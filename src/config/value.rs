@@ -1,4 +1,4 @@
-//! The kinds of value a setting has, from text and back.
+//! Value types of settings, with their parsing and formatting.
 
 use std::fmt;
 
@@ -13,12 +13,12 @@ impl Secret {
         Secret(text.into())
     }
 
-    /// Whether none is set.
+    /// Whether the secret is unset.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The text itself.
+    /// Returns the secret in plain text.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -30,7 +30,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An address written as `host`, `host:port`, `[v6]` or `[v6]:port`; without a port it is `default_port`.
+/// Parses `host`, `host:port`, `[v6]` or `[v6]:port`. The port defaults to `default_port`.
 pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
@@ -50,28 +50,28 @@ pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
     (is_host && port != 0).then(|| Endpoint::new(host, port))
 }
 
-/// How much a client may leave unread before it is closed.
+/// Limits on a client's output buffer, beyond which the connection is closed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutputLimit {
-    /// Bytes at which it is closed at once; 0 = no limit.
+    /// Size at which the connection is closed immediately; 0 = no limit.
     pub hard_bytes: usize,
-    /// Bytes it may not stay above for `soft_seconds`; 0 = no limit.
+    /// The connection is closed if the buffer stays above this size for `soft_seconds`; 0 = no limit.
     pub soft_bytes: usize,
     pub soft_seconds: u64,
 }
 
-/// The output limits by class of client.
+/// Output buffer limits by client class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimits {
-    /// Clients that send commands.
+    /// Clients without subscriptions.
     pub normal: OutputLimit,
     /// Clients with subscriptions.
     pub pubsub: OutputLimit,
 }
 
 impl Default for OutputLimits {
-    /// As in Redis. No further command of a normal client begins while it takes no replies, so of these none is closed
-    /// unless asked for.
+    /// Redis's defaults. Normal clients need no limit: backpressure stops their commands while they are not
+    /// reading replies.
     fn default() -> Self {
         OutputLimits {
             normal: OutputLimit { hard_bytes: 0, soft_bytes: 0, soft_seconds: 0 },
@@ -81,8 +81,8 @@ impl Default for OutputLimits {
 }
 
 impl OutputLimits {
-    /// `class hard soft seconds`, repeated; classes that are not named keep what they have. The class of Redis's
-    /// replicas is accepted and ignored, since nothing here is one.
+    /// Parses one or more groups of `class hard soft seconds`. Omitted classes keep their limits. Redis's
+    /// `replica` class is accepted and ignored, because Gyre has no such clients.
     pub fn parse(self, text: &str) -> Option<OutputLimits> {
         let mut limits = self;
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -115,55 +115,55 @@ impl fmt::Display for OutputLimits {
     }
 }
 
-/// What HELLO and INFO tell clients about the mode.
+/// The server mode that HELLO and INFO report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientMode {
-    /// `redis_mode:standalone`, `cluster_enabled:0`: plain drivers stay plain.
+    /// `redis_mode:standalone`, `cluster_enabled:0`: drivers do not switch to cluster mode.
     Standalone,
     /// `redis_mode:cluster`, `cluster_enabled:1`.
     Cluster,
 }
 
-/// Whether clients that speak TLS show a certificate.
+/// Whether TLS clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// They must.
+    /// A certificate is required.
     Yes,
-    /// They are not asked.
+    /// No certificate is requested.
     No,
-    /// They may. A wrong one is refused.
+    /// A certificate is optional, but an invalid one is rejected.
     Optional,
 }
 
-/// How much is logged.
+/// Log verbosity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
     /// Failures only.
     Error,
-    /// What an operator should look at.
+    /// Conditions that need an operator's attention.
     Warn,
-    /// Life of the node.
+    /// Node lifecycle events.
     Info,
-    /// What happens to connections and requests.
+    /// Connection and request events.
     Debug,
     /// Everything.
     Trace,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Gives an enum its names, which parse without regard to case.
+/// Implements `name` and a case-insensitive `parse` for enums.
 macro_rules! named {
     ($($kind:ident { $($variant:ident = $name:literal),+ $(,)? })+) => {$(
         impl $kind {
-            /// The variant of this name.
+            /// Parses a variant's name, ignoring case.
             pub fn parse(text: &str) -> Option<$kind> {
                 $(if text.eq_ignore_ascii_case($name) { return Some($kind::$variant); })+
                 None
@@ -184,7 +184,8 @@ named! {
     LogFormat { Text = "text", Json = "json" }
 }
 
-/// A size in Redis's units: `1k` is 1,000 bytes, `1kb` is 1,024, likewise `m`, `mb`, `g`, `gb`; any case.
+/// Parses a size in Redis's units, ignoring case: `1k` is 1,000 bytes and `1kb` is 1,024; likewise `m`, `mb`,
+/// `g`, `gb`.
 pub fn size(text: &str) -> Option<usize> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at_checked(digits)?;
@@ -201,7 +202,7 @@ pub fn size(text: &str) -> Option<usize> {
     number.parse::<usize>().ok()?.checked_mul(unit)
 }
 
-/// `yes` or `no`; also `true` or `false`, as TOML writes it.
+/// Parses `yes` or `no`, or TOML's `true` or `false`.
 pub fn yes_no(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "true" => Some(true),

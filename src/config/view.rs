@@ -1,4 +1,4 @@
-//! CONFIG GET and CONFIG SET: the settings, and the parameters of Redis that clients and tools read.
+//! CONFIG GET and CONFIG SET, over Gyre's settings and the Redis parameters that clients and tools expect.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use super::rules;
 use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
 
-/// Parameters of Redis that have one value here. Setting them to that value succeeds, to another fails: a client that
-/// asks for a snapshot every minute must not believe it got it.
+/// Redis parameters that have a fixed value in Gyre. Setting one to that value succeeds; any other value
+/// fails, so that a client that requests a snapshot every minute, for example, is not misled.
 const FIXED: &[(&str, &str)] = &[
     ("active-expire-effort", "1"),
     ("activedefrag", "no"),
@@ -71,8 +71,8 @@ const FIXED: &[(&str, &str)] = &[
 ];
 
 impl Config {
-    /// What CONFIG GET answers for one glob pattern: names in lower case with their values, by name. The cluster secret
-    /// is not among them.
+    /// CONFIG GET for one glob pattern: lowercase names and their values, sorted by name. Never returns the
+    /// cluster secrets.
     pub fn get(&self, pattern: &str) -> Vec<(&'static str, String)> {
         let pattern = pattern.to_ascii_lowercase();
         let mut found = self.parameters();
@@ -95,8 +95,8 @@ impl Config {
         Ok(())
     }
 
-    /// CONFIG SET of several parameters: all or none. The caller publishes the result. As in Redis, names are looked at
-    /// before values.
+    /// CONFIG SET of several parameters, applied atomically. Returns the new configuration for the caller to
+    /// publish. As in Redis, all names are validated before any value.
     pub fn with(&self, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let mut names = BTreeSet::new();
         for (name, _) in pairs {
@@ -113,7 +113,7 @@ impl Config {
         Ok(changed)
     }
 
-    /// What CONFIG SET changes by that name.
+    /// Resolves a CONFIG SET parameter name.
     fn parameter(&self, name: &str) -> Result<Parameter, ConfigError> {
         let lower = name.to_ascii_lowercase();
         if let Some((name, value)) = self.fixed().into_iter().find(|(fixed, _)| *fixed == lower) {
@@ -123,7 +123,7 @@ impl Config {
             Some(setting) if setting.runtime => Ok(Parameter::Setting(setting)),
             Some(_) => Err(ConfigError::Immutable { name: name.into() }),
             None => {
-                // Redis prints a C string.
+                // Redis prints the name as a C string, so it ends at the first NUL.
                 let origin = Origin::Command(name.split('\0').next().unwrap_or_default().into());
                 Err(ConfigError::Unknown { closest: closest(&lower), origin })
             }
@@ -139,7 +139,7 @@ impl Config {
         all
     }
 
-    /// [`FIXED`], and those fixed parameters whose value follows from a setting.
+    /// [`FIXED`], plus the read-only Redis parameters that are derived from a setting.
     fn fixed(&self) -> Vec<(&'static str, String)> {
         let cluster = if self.client_mode == ClientMode::Cluster { "yes" } else { "no" };
         let mut all: Vec<(&'static str, String)> =
@@ -154,15 +154,15 @@ impl Config {
     }
 }
 
-/// What a name of CONFIG SET stands for.
+/// The target of a CONFIG SET parameter name.
 enum Parameter {
-    /// A parameter that has this one value.
+    /// A Redis parameter and its only allowed value.
     Fixed(&'static str, String),
-    /// A setting that may change while the node runs.
+    /// A setting that can be changed at runtime.
     Setting(&'static Setting),
 }
 
-/// Redis's `loglevel` names among ours; other texts as they are.
+/// Maps Redis's `loglevel` names to Gyre's, and passes other values through.
 fn redis_log_level(value: &str) -> &str {
     match value.to_ascii_lowercase().as_str() {
         "notice" => "info",

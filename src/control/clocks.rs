@@ -1,11 +1,11 @@
-//! What an operator is told of clocks.
+//! Log messages and operator warnings about clock skew.
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::clock::agreement::{ClockState, Judgement, Skew};
 use gyre_cluster::control::Status;
 use gyre_cluster::time::Now;
 
-/// How this node's wall clock stands to those of the others, for the log.
+/// Logs the result of comparing this node's wall clock with those of its peers.
 pub(super) fn tell(judgement: Judgement) {
     let Judgement { votes, state, .. } = judgement;
     match explain(judgement) {
@@ -14,7 +14,7 @@ pub(super) fn tell(judgement: Judgement) {
     }
 }
 
-/// A peer's wall clock has gone astray, or come back, for the log.
+/// Logs that a peer's clock skew has exceeded the limit, or is back within it.
 pub(super) fn tell_of_peer(skew: &Skew, is_astray: bool) {
     let (peer, error_ms) = (skew.peer, skew.error_us / 1_000);
     if is_astray {
@@ -24,7 +24,7 @@ pub(super) fn tell_of_peer(skew: &Skew, is_astray: bool) {
     }
 }
 
-/// What an operator should know of clocks, a line each.
+/// Clock warnings for the operator, one line each.
 pub fn warnings(status: &Status, clock: &HybridClock, now: Now) -> Vec<String> {
     let mut lines: Vec<String> = explain(status.clock).into_iter().collect();
     let drift_ms_max = clock.drift_ms_max();
@@ -42,7 +42,7 @@ pub fn warnings(status: &Status, clock: &HybridClock, now: Now) -> Vec<String> {
     lines
 }
 
-/// What is wrong with this node's clock, if anything is.
+/// Describes the problem with this node's clock, if there is one.
 fn explain(judgement: Judgement) -> Option<String> {
     let wall = apart(judgement.correction_us.saturating_neg());
     match judgement.state {

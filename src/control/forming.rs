@@ -1,5 +1,8 @@
-//! Who belongs to the cluster: puts the topology document into force, tells it to peers as links come, and answers those who want
-//! to join. Later changes are passed on by gossip: whoever told all peers would send gigabytes in a cluster of a thousand nodes.
+//! Cluster membership during bootstrap and join: installs the topology, sends it to each newly connected
+//! peer, and replies to join requests.
+//!
+//! Later changes spread by gossip, because broadcasting them to all peers would send gigabytes in a cluster
+//! of a thousand nodes.
 
 use std::rc::Rc;
 
@@ -15,7 +18,7 @@ use crate::identity;
 use crate::worker::node::Node;
 use crate::worker::{Turn, Worker};
 
-/// What a node begins with that belongs to no cluster.
+/// The bootstrap options of a node that does not yet belong to a cluster.
 pub(super) fn options(node: &Node) -> Result<FormingOptions, StorageError> {
     let config = node.config.load();
     Ok(FormingOptions {
@@ -29,8 +32,8 @@ pub(super) fn options(node: &Node) -> Result<FormingOptions, StorageError> {
     })
 }
 
-/// This node belongs to the cluster of `topology` from now on, under its present address. `lost_as`: it takes the seat over from a
-/// start whose disk was lost, as this incarnation.
+/// Makes this node a member of the cluster of `topology`, under its current address. `lost_as` is set if the
+/// node reclaims its identity after losing its disk; it then continues with an incarnation above that one.
 pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
     if let Some(incarnation) = lost_as {
         tracing::warn!(
@@ -47,7 +50,8 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
         return node.give_up(&format!("this node's entry in the topology cannot be renewed: {error}"));
     }
     for db in 0..=u8::MAX {
-        // What was flushed before a copy became a cluster of its own stays deleted.
+        // Keep the store's flush versions, so that flushed keys stay deleted when a copied data directory
+        // becomes a new cluster.
         topology.raise_horizon(db, node.store.horizon(db));
     }
     let (members, id) = (topology.members.len(), topology.cluster_id);
@@ -69,7 +73,7 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
     }
 }
 
-/// Answers a fresh node, as a member of a formed cluster.
+/// Handles a bootstrap message from a new node, on a node that is already a cluster member.
 pub(super) fn answer(worker: &Rc<Worker>, from: NodeId, link: LinkId, bytes: &[u8]) {
     let message = match FormingMessage::decode(bytes) {
         Ok(message) => message,
@@ -96,7 +100,7 @@ pub(super) fn answer(worker: &Rc<Worker>, from: NodeId, link: LinkId, bytes: &[u
 
 fn send(turn: &mut Turn<'_>, to: NodeId, message: &FormingMessage) {
     let clock = turn.node.clock.now();
-    // Without a link it is dropped, and said again later.
+    // Without a connection the message is dropped; it is retransmitted later.
     turn.shell.outboxes.send(to, &Message::Forming { bytes: &encoded(message) }, clock);
 }
 
@@ -106,8 +110,9 @@ fn encoded(message: &FormingMessage) -> Vec<u8> {
     bytes
 }
 
-/// Tells `peer`, to which there is a link now, the topology. Gossip would do so where they differ, but not to one whose data has
-/// lapsed, or which runs on an older copy of it: these must hear of it before anybody listens to them.
+/// Sends the topology to a newly connected `peer`. Gossip would do so if the topologies differ, but not for
+/// an expired member or a node started from a stale data directory. Such a node must learn its status before
+/// the others accept its messages.
 pub(super) fn inform(worker: &Rc<Worker>, peer: &Peer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
@@ -116,7 +121,7 @@ pub(super) fn inform(worker: &Rc<Worker>, peer: &Peer) {
         let (clock, bytes) = (turn.node.clock.now(), topology.encode());
         turn.shell.outboxes.send(id, &Message::Topology { bytes: &bytes }, clock);
         if peer.identity.cluster_id == 0 {
-            // A node that lost its disk must hear of the cluster before it forms another.
+            // A node that lost its disk must learn of this cluster before it bootstraps a new one.
             send(turn, id, &FormingMessage::Formed { cluster_id: topology.cluster_id });
         }
     });

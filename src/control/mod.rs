@@ -1,9 +1,10 @@
-//! The control plane: carries out what [`gyre_cluster::control`] decides. It has a worker of its own, without clients, whose links
-//! carry nothing else: no slow commit and no full queue keeps a heartbeat waiting.
+//! The control plane's I/O shell: executes the effects of [`gyre_cluster::control`]. It runs on a dedicated
+//! worker with no clients and its own peer connections, so a slow commit or a full queue never delays a
+//! heartbeat.
 //!
-//! A peer that is taken for dead for its silence also loses its links. A network that comes back would otherwise find connections
-//! whose next try is a minute away, and a process that was frozen would find minutes of stale requests; dialled anew,
-//! they are back at once.
+//! When the failure detector suspects a silent peer, the connections to it are closed. Otherwise, after a
+//! network partition heals, the next TCP retransmission could be a minute away, and a process that was paused
+//! would find minutes of stale requests. New connections recover immediately.
 
 pub mod clocks;
 mod forming;
@@ -42,29 +43,31 @@ use crate::worker::plane::ControlPlane;
 use crate::worker::storekeeping;
 use crate::worker::turn::blocking;
 
-/// How often what goes on is shown anew.
+/// Interval at which the control plane's status snapshot is refreshed.
 const SHOW_EVERY: Duration = Duration::from_millis(500);
-/// How long a node that has left serves its clients yet.
+/// How long a decommissioned node keeps serving its clients before it exits.
 const LEFT_AFTER: Duration = Duration::from_secs(10);
-/// The worker whose coordinator hands records over to whom a hint names, and which tells clients of changes: the first that serves any.
+/// The worker whose coordinator replays hints, and which notifies clients of changes: the first worker that
+/// serves clients.
 const HANDING_WORKER: usize = 1;
 
 /// The control plane of this process.
 struct Plane {
     worker: Rc<Worker>,
     core: RefCell<Control>,
-    /// Fresh nodes outside the seeds that are dialled already.
+    /// New non-seed nodes that already have a dial task.
     dialled: RefCell<HashSet<(NodeId, String)>>,
-    /// An input may have brought the next deadline forward.
+    /// Wakes the timer task, because an input may have moved the next deadline earlier.
     woken: Notify,
     shown_at: Cell<Option<Instant>>,
     is_leaving: Cell<bool>,
 }
 
-/// Begins on `worker`, which is to have no clients.
+/// Starts the control plane on `worker`, which must not serve clients.
 pub fn begin(worker: &Rc<Worker>) {
     let node = worker.node();
-    // A process that learned that its data has lapsed, and ended before it had written that down, is told nothing new.
+    // A previous process may have stored a topology that expires this member, and exited before it wrote the
+    // rejoin file. No topology change would trigger the check again.
     rejoin::look(node);
     let mut effects = Vec::new();
     let (store, clock) = (Arc::clone(&node.store), Arc::clone(&node.clock));
@@ -103,7 +106,8 @@ impl ControlPlane for Plane {
 
     fn linked(self: Rc<Self>, peer: &Peer, target: &Target) {
         let id = peer.identity.node;
-        // First: it asks for the clock of a peer that might refuse what is said next for this node's.
+        // This comes first because it probes the peer's clock: under clock skew, the peer might reject the
+        // messages that follow.
         self.input(Input::Linked { peer: id, is_linked: true });
         if let Target::Seed(seed) = *target {
             self.input(Input::Seed { seed, news: SeedNews::Linked(id) });
@@ -191,7 +195,7 @@ fn settings(config: &Config) -> Settings {
 }
 
 impl Plane {
-    /// Lets time pass, for ever.
+    /// The timer loop: ticks the core at each deadline. Never returns.
     async fn pass_time(self: Rc<Self>) {
         loop {
             let wait = self.core.borrow().next_deadline().since(self.worker.now().mono);
@@ -201,7 +205,7 @@ impl Plane {
         }
     }
 
-    /// Tells the core the topology document, if there is one.
+    /// Passes the current topology, if any, to the core.
     fn take_topology(self: &Rc<Self>) {
         let node = self.worker.node();
         if let Some(topology) = (**node.topology.load()).as_ref() {
@@ -212,7 +216,7 @@ impl Plane {
 
     fn input(self: &Rc<Self>, input: Input) {
         let (node, here) = (self.worker.node(), here(&self.worker));
-        // Who asks for a comparison wants to see it begin.
+        // Refresh the status immediately after a repair request, so that the caller sees the repair start.
         let is_asked = matches!(input, Input::Repair | Input::RepairEverywhere(_));
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
@@ -247,7 +251,7 @@ impl Plane {
                 spawn_local(replay(Rc::clone(worker), target, hint));
             }),
             Effect::Close { db, key } => node.on_worker(HANDING_WORKER, move |worker| {
-                // If it fails the next pass finds the key again.
+                // On failure, the expiry sweeper's next pass finds the key again.
                 drop(worker.ask(|core, shell, now, tag| core.close(shell, now, tag, KeyRef::new(db, &key))));
             }),
             Effect::Evict(victims) => node.on_worker(HANDING_WORKER, move |worker| {
@@ -290,7 +294,7 @@ impl Plane {
         }
     }
 
-    /// Does `job` where it may wait for the disk.
+    /// Runs `job` on a thread that may block on disk I/O.
     async fn work(self: Rc<Self>, job: Job) {
         let node = Arc::clone(self.worker.node());
         let (done, took) = blocking(move || {
@@ -302,7 +306,7 @@ impl Plane {
     }
 }
 
-/// Hands the record of the hint's key over to `target`.
+/// Hinted handoff: sends the record of the hint's key to `target`.
 async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
     if is_left_to_repair(&worker.node().store, &hint).await {
         return worker.node().tell_control(Input::Replayed { target, hint, record: Some(Record::ABSENT) });
@@ -318,7 +322,8 @@ async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
     worker.node().tell_control(Input::Replayed { target, hint, record });
 }
 
-/// A collection that does not fit into memory is not handed over. Its slot is marked instead: repair sends what differs, page by page.
+/// Whether the hint is left to anti-entropy. A collection that does not fit in memory is not handed off: its
+/// slot is marked for repair instead, and anti-entropy sends the differences page by page.
 async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
@@ -339,7 +344,7 @@ fn show_weight(node: &Node, is_overweight: bool) {
     }
 }
 
-/// Deletes `victims`, so many at a time that clients of the same worker hardly wait.
+/// Evicts `victims`, in batches small enough not to delay the worker's clients noticeably.
 async fn evict(worker: Rc<Worker>, victims: Vec<Sample>) {
     const TOGETHER: usize = 512;
     let mut keys = 0;
@@ -355,7 +360,8 @@ async fn evict(worker: Rc<Worker>, victims: Vec<Sample>) {
     worker.node().tell_control(Input::Evicted { keys });
 }
 
-/// Why `peer` is down, if it is, as far as gossip knows: for every worker.
+/// Propagates the failure detector's verdict on `peer` to every worker. `down` is the cause, or `None` if the
+/// peer is up.
 fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
     match down {
         Some(Cause::Silence { phi }) => {
@@ -374,7 +380,7 @@ fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
                 None => turn.core.trust(peer),
                 Some(_) => turn.core.suspect(peer),
             }
-            // Whoever says why it is down still answers what it was asked.
+            // A peer that announced its own shutdown or failure still replies to outstanding requests.
             if let Some(Cause::Silence { .. }) = down {
                 turn.shell.outboxes.close(peer);
             }
@@ -382,24 +388,26 @@ fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
     });
 }
 
-/// Ends the process, in order: it has left the cluster. Clients that look where to go have the time to do so.
+/// Shuts down gracefully after decommissioning, with a delay that lets clients discover the other nodes.
 async fn end() {
     tracing::info!(
         "this node has handed on what it owned, and has left the cluster: it ends in {LEFT_AFTER:?}"
     );
     tokio::time::sleep(LEFT_AFTER).await;
-    // SIGTERM is handled for as long as the process lives; raising it cannot fail.
+    // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// Has every worker refuse what is asked by an epoch before `epoch`, and tells the control plane when all that they had taken is
-/// stored. If one of them does not yet, nothing is told: it is tried again.
+/// Fences every worker, so that it rejects requests from epochs before `epoch`, and notifies the control
+/// plane once all previously accepted writes are stored. If a worker cannot be fenced yet, there is no
+/// notification and the control plane retries.
 async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
     node.on_every_worker(move |worker| {
         let is_fenced = worker.step(|turn| turn.core.fence(epoch, is_forced));
         let (worker, sender) = (Rc::clone(worker), sender.clone());
-        // The turn commits what it had taken in; long rows are stored one after the other.
+        // Accepted rows are committed at the end of this event-loop iteration. Large rows are stored
+        // serially, under a lock.
         spawn_local(async move {
             worker.turn_ended().await;
             drop(worker.node().long_rows.lock().await);
@@ -415,7 +423,7 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     }
 }
 
-/// The owners have decided a plan.
+/// Installs a ring plan that the owners have decided by Paxos.
 async fn decided(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.step().map_or("done", Step::name);
@@ -432,7 +440,7 @@ async fn decided(node: Arc<Node>, plan: Plan) {
     }
 }
 
-/// The others go on without what a member holds.
+/// Marks a member as expired in the topology: the cluster continues without its data.
 async fn lapse(node: Arc<Node>, Vote { member, incarnation }: Vote) {
     let is_new = blocking(move || {
         node.install(|present| {

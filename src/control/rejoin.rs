@@ -1,14 +1,17 @@
-//! Rejoining empty: what becomes of a node that was away for longer than deletions are remembered.
+//! Rejoin of an expired member: a node that was down for longer than `tombstone-grace` comes back with an
+//! empty store.
 //!
-//! The topology document says that its data has lapsed; peers refuse all that it says but its own document. It learns the
-//! document from the first of them that it reaches. Then it writes down who it is in the file `rejoin` of its data
-//! directory and ends its process in order; the program begins anew in its place, sets the directory `store` aside as
-//! `store.lapsed-N`, where N is the incarnation that now begins, and is that member with an empty store. Nothing is
-//! deleted: what is set aside is for the operator to look at and remove. Whatever crashes on the way is done again, as long
-//! as the file is there.
+//! The topology marks the member as expired, and peers reject all its messages except its own topology. The
+//! node receives the current topology from the first peer that it reaches. It then saves its identity in the
+//! file `rejoin` in its data directory, shuts down gracefully and re-executes itself. The new process renames
+//! the `store` directory to `store.lapsed-N`, where N is the new incarnation, and starts as the same member
+//! with an empty store.
+//!
+//! Nothing is deleted: the operator inspects and removes the old store. After a crash, the steps are repeated
+//! for as long as the file exists. Its format is:
 //!
 //! ```text
-//! "gyre rejoin 1\n" | node, incarnation, clock: u64 | the topology document          little-endian
+//! "gyre rejoin 1\n" | node, incarnation, clock: u64 | the topology                   little-endian
 //! ```
 
 use std::fs::{self, File};
@@ -26,19 +29,19 @@ use crate::worker::node::{META_TOPOLOGY, Node};
 
 const FILE: &str = "rejoin";
 const HEADER: &[u8] = b"gyre rejoin 1\n";
-/// The directory of the store in the data directory.
+/// Name of the store's subdirectory in the data directory.
 pub const STORE: &str = "store";
 
-/// As whom a node comes back.
+/// The identity with which a node rejoins.
 pub struct Rejoin {
     node: NodeId,
     incarnation: u64,
-    /// Nothing was stamped after it.
+    /// An upper bound on the timestamps that the node has assigned.
     clock: Hlc,
     topology: Topology,
 }
 
-/// Ends this process if the topology document says that its data has lapsed.
+/// If the topology marks this node as expired, writes the rejoin file and shuts the process down.
 pub fn look(node: &Node) {
     let topology = node.topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };
@@ -53,14 +56,15 @@ pub fn look(node: &Node) {
     if let Err(error) = Rejoin::of(node, topology).save(&node.config.load().dir) {
         tracing::error!(%error, "cannot write down as whom this node rejoins: stopping");
     }
-    // SIGTERM is handled for as long as the process lives; raising it cannot fail.
+    // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// Sets the lapsed store of `dir` aside, if there is one. To be called before the store is opened.
+/// If a rejoin is pending in `dir`, moves the expired store aside and returns the rejoin. Must be called
+/// before the store is opened.
 ///
 /// # Errors
-/// [`StartError`] if the directory cannot be changed, or the file is damaged.
+/// [`StartError`] if the directory cannot be modified, or the rejoin file is corrupt.
 pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartError> {
     let bytes = match fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,
@@ -74,7 +78,7 @@ pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartError> {
         ),
     })?;
     let aside = dir.join(format!("{STORE}.lapsed-{}", rejoin.incarnation));
-    // If it is there, the store is the new one already.
+    // If `aside` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
     if dir.join(STORE).exists() && !aside.exists() {
         fs::rename(dir.join(STORE), &aside).and_then(|()| sync(dir)).map_err(|error| unusable(dir, error))?;
         tracing::warn!("the data of before this node was away is in {}", aside.display());
@@ -91,14 +95,14 @@ impl Rejoin {
         Rejoin { node: node.id, incarnation, clock: node.clock.now(), topology }
     }
 
-    /// Makes the empty `store` that of this member, and forgets that it was to be done.
+    /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
     pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartError> {
         store.meta_put(META_NODE_ID, &self.node.0.to_be_bytes())?;
-        // The start that goes on from here counts it up.
+        // The rest of startup increments the incarnation.
         store.meta_put(META_INCARNATION, &(self.incarnation - 1).to_be_bytes())?;
         store.meta_put(META_TOPOLOGY, &self.topology.encode())?;
         store.persist_clock(self.clock)?;
-        // It holds nothing: others answer until it has what it should.
+        // The store is empty, so it serves no replica reads until anti-entropy has refilled it.
         store.distrust(&identity::shared(&self.topology.plan.rings().keepers, self.node))?;
         store.sync()?;
         fs::remove_file(dir.join(FILE)).and_then(|()| sync(dir)).map_err(|error| unusable(dir, error))
@@ -162,7 +166,7 @@ mod tests {
         let aside = dir.path().join("store.lapsed-9");
         assert_eq!(fs::read(aside.join("data")).unwrap(), b"old");
         assert!(!dir.path().join(STORE).exists());
-        // A crash on the way: the new store stays where it is.
+        // After a crash during the rejoin, the new store stays in place.
         fs::create_dir(dir.path().join(STORE)).unwrap();
         prepare(dir.path()).unwrap().unwrap();
         assert!(dir.path().join(STORE).exists());

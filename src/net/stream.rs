@@ -1,4 +1,4 @@
-//! A connection, plain or by TLS: who reads and writes need not know which.
+//! One interface for plain TCP and TLS connections.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -15,20 +15,20 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
-/// A connection. By TLS it is one whose handshake is over.
+/// A connection. For TLS, the handshake is already complete.
 pub enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// A connection on its way from one thread to another.
+/// A connection in transit between threads.
 pub enum Moving {
     Plain(std::net::TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// What lies below.
+    /// The underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Stream::Plain(socket) => socket,
@@ -36,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// The halves of the connection, for one thread.
+    /// Splits the connection into read and write halves, which must stay on one thread.
     pub fn split(self) -> (Reader, Writer) {
         match self {
             Stream::Plain(socket) => {
@@ -50,7 +50,7 @@ impl Stream {
         }
     }
 
-    /// Lets another thread have it.
+    /// Prepares the connection for transfer to another thread.
     pub fn depart(self) -> io::Result<Moving> {
         Ok(match self {
             Stream::Plain(socket) => Moving::Plain(socket.into_std()?),
@@ -60,12 +60,13 @@ impl Stream {
 }
 
 impl Moving {
-    /// Has this thread's runtime look after the connection.
+    /// Registers the connection with this thread's runtime.
     pub fn arrive(self) -> io::Result<Stream> {
         match self {
             Moving::Plain(socket) => Ok(Stream::Plain(TcpStream::from_std(socket)?)),
             Moving::Tls(mut tls) => {
-                // The other runtime forgets the socket with the descriptor under which it knows it.
+                // Register a duplicate descriptor here. Dropping the original deregisters it from the
+                // previous runtime.
                 let (socket, _) = tls.get_mut();
                 *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
                 Ok(Stream::Tls(tls))
@@ -106,7 +107,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// The half of a connection that reads.
+/// The read half of a connection.
 pub enum Reader {
     Plain(OwnedReadHalf),
     Tls(Rc<RefCell<TlsStream<TcpStream>>>),
@@ -117,7 +118,8 @@ impl AsyncRead for Reader {
         match self.get_mut() {
             Reader::Plain(socket) => Pin::new(socket).poll_read(cx, into),
             Reader::Tls(tls) => match Pin::new(&mut *tls.borrow_mut()).poll_read(cx, into) {
-                // It has ended without the farewell of TLS. Requests and frames tell by themselves whether they are whole.
+                // Treat a close without TLS `close_notify` as a normal EOF. Requests and frames are
+                // self-delimiting, so truncation is still detected.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     Poll::Ready(Ok(()))
                 }
@@ -127,27 +129,29 @@ impl AsyncRead for Reader {
     }
 }
 
-/// The half of a connection that writes, without waiting.
+/// The non-blocking write half of a connection.
 pub enum Writer {
     Plain(OwnedWriteHalf),
     Tls {
         tls: Rc<RefCell<TlsStream<TcpStream>>>,
-        /// So many bytes at the front of what is to be written are encrypted, and not all of that is with the socket.
+        /// Number of leading bytes of the caller's buffer that are already encrypted but not yet fully
+        /// flushed to the socket.
         encrypted: Cell<usize>,
     },
 }
 
 impl Writer {
-    /// Gives the socket what it takes of `bytes`, and answers how many that were.
+    /// Writes as much of `bytes` as the socket accepts, and returns the number of bytes written.
     ///
     /// # Errors
-    /// `WouldBlock` if it takes nothing now. The same bytes must then be given again, and more may follow them.
+    /// `WouldBlock` if the socket is full. The next call must pass the same bytes, optionally followed by
+    /// more.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Writer::Plain(socket) => socket.try_write(bytes),
             Writer::Tls { tls, encrypted } => {
                 let tls = &mut *tls.borrow_mut();
-                // Who wants to wait calls `writable`.
+                // No waker is needed: a caller that wants to wait uses `writable`.
                 let cx = &mut Context::from_waker(Waker::noop());
                 if encrypted.get() == 0 {
                     encrypted.set(at_once(Pin::new(&mut *tls).poll_write(cx, bytes))?);
@@ -158,7 +162,7 @@ impl Writer {
         }
     }
 
-    /// Returns once the socket takes more, or has failed.
+    /// Waits until the socket is writable or has failed.
     pub async fn writable(&self) -> io::Result<()> {
         match self {
             Writer::Plain(socket) => socket.writable().await,
@@ -166,14 +170,14 @@ impl Writer {
         }
     }
 
-    /// Closes the socket both ways.
+    /// Shuts the socket down in both directions.
     pub fn close(&self) {
-        // An error here means that the other side was faster.
+        // An error means that the other side closed first.
         let _ = match self {
             Writer::Plain(socket) => SockRef::from(socket.as_ref()).shutdown(Shutdown::Both),
             Writer::Tls { tls, .. } => {
                 let tls = &mut *tls.borrow_mut();
-                // Says farewell, if the socket takes that at once.
+                // Send `close_notify` if that is possible without blocking.
                 let _ = Pin::new(&mut *tls).poll_shutdown(&mut Context::from_waker(Waker::noop()));
                 SockRef::from(tls.get_ref().0).shutdown(Shutdown::Both)
             }

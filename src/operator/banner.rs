@@ -1,9 +1,9 @@
-//! What a node says when it starts.
+//! The startup banner in the log.
 
 use crate::config::{Config, memory, peer_bind};
 use crate::worker::node::Node;
 
-/// Says who this node is, where it listens and how it is protected.
+/// Logs the node's identity, listening addresses, memory budget and security warnings.
 pub fn say(node: &Node) {
     let config = node.config.load();
     let peers = peer_bind(&config).map_or_else(|_| String::new(), |address| address.to_string());
@@ -44,7 +44,7 @@ pub fn say(node: &Node) {
     }
 }
 
-/// What an operator should know about the protection of this node.
+/// Warnings about the node's security configuration.
 fn remarks(config: &Config) -> Vec<String> {
     let mut remarks = Vec::new();
     let open = !config.bind.are_loopback() && config.requirepass.is_empty();

@@ -13,15 +13,15 @@ use crate::operator::status::StatusError;
 use crate::operator::status::repair::Scope;
 use crate::operator::{backup, dev, import, manual, status};
 
-/// The most nodes `gyre dev` starts.
+/// Maximum number of nodes for `gyre dev`.
 const DEV_NODES_MAX: u16 = 64;
 const NEW_CLUSTER: &str = "new-cluster";
 const NODE_HELP: &str = "Its id, as many digits as tell it apart, or its address";
-/// The variable that redis-cli takes a password from, too.
+/// The environment variable for the password, as in redis-cli.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
-/// Runs the program with the arguments and the environment of this process. `serve` runs a node until it ends; it is told
-/// whether to begin a new cluster with what the data directory holds.
+/// Runs the program with this process's arguments and environment. `serve` runs a node until it exits; its
+/// second argument is `--new-cluster`, which bootstraps a new cluster from the existing data directory.
 pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     let matches = command().get_matches();
     let result =
@@ -90,7 +90,7 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     }
 }
 
-/// The settings that the flags, `variables` and the file they name give.
+/// Loads the configuration from the flags, `variables` and the config file that they name.
 fn config(
     matches: &ArgMatches,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -100,7 +100,8 @@ fn config(
         let values: Vec<&str> = matches.get_many::<String>(name)?.map(String::as_str).collect();
         Some((name.to_string(), values.join(",")))
     });
-    // What is not UTF-8 is no value of any setting; it is refused with its name like other bad values.
+    // No setting accepts invalid UTF-8. Convert lossily, so that such a value is reported by name like any
+    // other bad value.
     let text = |text: OsString| text.to_string_lossy().into_owned();
     Config::load(flags, variables.into_iter().map(|(name, value)| (text(name), text(value))))
 }
@@ -131,7 +132,7 @@ fn target(matches: &ArgMatches) -> status::Target {
     }
 }
 
-/// The whole command line.
+/// The top-level clap command.
 fn command() -> Command {
     Command::new("gyre")
         .version(env!("CARGO_PKG_VERSION"))
@@ -203,7 +204,7 @@ fn server_command() -> Command {
         )
 }
 
-/// A size in the largest unit that shows it exactly; other texts as they are.
+/// Formats a size in the largest unit that represents it exactly. Returns other text unchanged.
 fn in_units(text: &str) -> String {
     let whole =
         |unit: u64| text.parse::<u64>().ok().filter(|n| *n >= unit && n % unit == 0).map(|n| n / unit);
@@ -380,7 +381,7 @@ fn output(matches: &ArgMatches) -> status::topology::Output {
     status::topology::Output { as_json: matches.get_flag("json"), waits: matches.get_flag("wait") }
 }
 
-/// A command that changes the ring, or shows how it changes.
+/// A subcommand that starts or shows a ring transition.
 fn ring_command(name: &'static str, about: &'static str) -> Command {
     let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
     client_command(name, about)
@@ -392,7 +393,7 @@ fn client_command(name: &'static str, about: &'static str) -> Command {
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
 }
 
-/// A command that talks to a node.
+/// A subcommand that connects to a node.
 fn target_command(name: &'static str, about: &'static str) -> Command {
     Command::new(name)
         .about(about)
@@ -428,7 +429,7 @@ fn target_command(name: &'static str, about: &'static str) -> Command {
         .args(tls_arguments())
 }
 
-/// Those that redis-cli has.
+/// The TLS flags, named as in redis-cli.
 fn tls_arguments() -> [Arg; 5] {
     let file = |name: &'static str, help: &'static str| {
         let file = Arg::new(name).long(name).value_name("FILE").value_parser(value_parser!(PathBuf));

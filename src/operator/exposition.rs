@@ -1,4 +1,4 @@
-//! `/metrics`: the text of the Prometheus exposition format, made when it is asked for.
+//! `/metrics`: renders the Prometheus text exposition format on each scrape.
 
 use gyre_cluster::channels::ByKind;
 use gyre_cluster::coordinator::{OperationClass, Statistics};
@@ -25,80 +25,81 @@ mod store;
 
 pub use clock::ClockGauges;
 
-/// Histogram bounds are powers of two of microseconds: 2^4 (16 µs) to 2^24 (16.8 s).
+/// Histogram bucket bounds are powers of two, in microseconds: 2^4 (16 µs) to 2^24 (16.8 s).
 const BOUND_EXPONENTS: std::ops::RangeInclusive<u32> = 4..=24;
 
-/// What the node is like at the moment, beside its counters.
+/// A snapshot of the node's state, which supplements the per-command counters.
 #[derive(Clone, Debug, Default)]
 pub struct Gauges {
     /// Gyre's version.
     pub version: &'static str,
     pub node: String,
-    /// Seconds since the start.
+    /// Seconds since startup.
     pub uptime_seconds: u64,
     /// Open client connections.
     pub connections: u64,
-    /// Connections accepted since the start.
+    /// Connections accepted since startup.
     pub connections_accepted: u64,
-    /// Connections refused by `maxclients`.
+    /// Connections rejected by `maxclients` or protected mode.
     pub connections_refused: u64,
-    /// Connections closed since their clients had left too much unread.
+    /// Connections closed for exceeding the output buffer limit.
     pub connections_overflowed: u64,
-    /// To how many names clients of this node listen.
+    /// Number of channels, patterns and shard channels that this node's clients subscribe to.
     pub subscriptions: ByKind<usize>,
-    /// Published messages that were not passed on.
+    /// Pub/sub messages that were dropped.
     pub messages_dropped: u64,
     pub ring_formed: bool,
-    /// How well it can serve.
+    /// The node's health state.
     pub health: Health,
-    /// What the coordinators have counted, by worker.
+    /// Coordinator statistics, one entry per worker.
     pub coordinators: Vec<Statistics>,
     /// Members of the ring, this node included.
     pub ring_members: u64,
     /// The epoch of the ring's plan.
     pub ring_epoch: u64,
-    /// How far this node is while the ring changes.
+    /// This node's streaming progress during a ring transition.
     pub ring_progress: Progress,
-    /// Whether the store refuses writes after a failed sync.
+    /// Whether the store rejects writes after a failed sync.
     pub store_poisoned: bool,
     pub clock: ClockGauges,
     pub store: StoreStats,
     pub hints: HintCounts,
-    /// The nodes that there are hints for.
+    /// The nodes for which this node holds hints.
     pub hint_targets: Vec<TargetStatus>,
-    /// What the sweeper of expired rows has done.
+    /// Statistics of the expiry sweeper.
     pub sweeping: SweepStatus,
     pub eviction: EvictionStatus,
     pub purging: PurgeStatus,
-    /// How old the least purge horizon is; `None` while some slot has none.
+    /// Age of the lowest GC watermark; `None` while some slot has none.
     pub purge_horizon_seconds: Option<u64>,
     pub repair: RepairStatus,
-    /// How long ago the slot was compared that was not for longest.
+    /// Seconds since the least recently repaired slot completed anti-entropy.
     pub oldest_unverified_seconds: Option<u64>,
     pub peers: Vec<PeerGauges>,
 }
 
-/// One peer, as seen from here.
+/// This node's view of one peer.
 #[derive(Clone, Debug, Default)]
 pub struct PeerGauges {
     pub node: String,
-    /// Whether some worker has a link to it.
+    /// Whether any worker is connected to the peer.
     pub up: bool,
-    /// Bytes waiting to be sent to it.
+    /// Bytes queued for the peer.
     pub queued_bytes: u64,
-    /// Bytes sent to it since the start.
+    /// Bytes sent to the peer since startup.
     pub sent_bytes: u64,
-    /// Messages to it that were dropped because its queue was full.
+    /// Messages dropped because the peer's queue was full.
     pub dropped: u64,
-    /// How often gossip took it for dead.
+    /// Number of times that the failure detector suspected the peer.
     pub suspicions: u64,
-    /// Its phi at the last round of gossip.
+    /// The peer's phi at the last gossip round.
     pub phi: Option<f64>,
-    /// How far its wall clock is ahead of this node's, and how far off that may be, in microseconds.
+    /// How far the peer's wall clock is ahead of this node's, and the error bound of that estimate, in
+    /// microseconds.
     pub clock_skew_us: Option<(i64, u64)>,
 }
 
-/// The exposition text of a node.
+/// Renders a node's metrics in the Prometheus text format.
 pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
     let mut families = Families::default();
     node(&mut families, gauges);

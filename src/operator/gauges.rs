@@ -1,4 +1,4 @@
-//! What a node is like at the moment, for `/metrics`.
+//! Collects a snapshot of the node's state for `/metrics`.
 
 use std::sync::atomic::Ordering;
 
@@ -13,7 +13,7 @@ use crate::client::shared::Shared;
 use crate::operator::exposition::{ClockGauges, Gauges, PeerGauges, render};
 use crate::worker::node::Node;
 
-/// The exposition text of the metrics of `node`, whose clients share `shared`.
+/// Renders the metrics of `node` and of its client state `shared` in the Prometheus text format.
 pub fn exposition(node: &Node, shared: &Shared) -> String {
     render(&shared.metrics, &gauges(node, shared))
 }
@@ -22,7 +22,7 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
     let (clients, control) = (&shared.clients, Status::clone(&node.control.load()));
     let topology = node.topology.load();
     let state = |id| (**topology).as_ref().and_then(|topology| topology.state(id));
-    // Who has left would be down for ever, and keep an alert firing.
+    // Omit nodes that have left the cluster: they would stay down forever and keep an alert firing.
     let peers = node.peers.all().into_iter().filter(|(id, ..)| state(*id) != Some(MemberState::Left));
     let peers = peers.map(|(id, up, statistics)| PeerGauges {
         node: id.to_string(),

@@ -1,4 +1,4 @@
-//! `gyre manual`: man pages and completions for shells, made of the command line.
+//! `gyre manual`: generates man pages and shell completions from the command-line definition.
 
 use std::path::Path;
 use std::{fs, io};
@@ -6,14 +6,14 @@ use std::{fs, io};
 use clap::Command;
 use clap_complete::Shell;
 
-/// Where each shell looks, below `share`.
+/// Each shell's completions directory, relative to `share`.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Fish, "fish/vendor_completions.d"),
     (Shell::Zsh, "zsh/vendor-completions"),
 ];
 
-/// Writes them below `share`, such as `/usr/local/share`.
+/// Writes the man pages and completions under `share`, such as `/usr/local/share`.
 pub fn write(command: &Command, share: &Path) -> io::Result<()> {
     let made = |dir: &str| fs::create_dir_all(share.join(dir)).map(|()| share.join(dir));
     for (shell, dir) in COMPLETIONS {

@@ -1,5 +1,5 @@
-//! For the operator: the command line and its tables, a cluster to try things out, `/metrics`, and what a node
-//! says when it starts.
+//! Operator tooling: the command line and its output, the local dev cluster, `/metrics`, and the startup
+//! banner.
 
 mod backup;
 pub mod banner;

@@ -1,5 +1,5 @@
-//! `gyre status`, `gyre ring` and `gyre hints`: what a node answers to `GYRE STATUS`, `GYRE RING` and `GYRE HINTS`, as
-//! tables or JSON; [`repair`] is `gyre repair`.
+//! `gyre status`, `gyre ring` and `gyre hints`: print a node's reply to `GYRE STATUS`, `GYRE RING` and
+//! `GYRE HINTS` as tables or JSON. [`repair`] implements `gyre repair`.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -18,30 +18,30 @@ pub mod repair;
 pub mod top;
 pub mod topology;
 
-/// How long connecting and each answer may take.
+/// Timeout for connecting and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node to ask.
+/// The node to connect to, and the credentials to use.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub host: String,
     pub port: u16,
-    /// Who asks, if it is not `default`.
+    /// The ACL user, if not `default`.
     pub user: Option<String>,
-    /// His password, if he has one.
+    /// The user's password, if any.
     pub password: Option<String>,
-    /// How to speak TLS, if it does.
+    /// The TLS options, if the connection uses TLS.
     pub tls: Option<Tls>,
 }
 
-/// Whom to trust, and what to show: files in PEM, as redis-cli takes them.
+/// Client TLS options. The files are in PEM, as for redis-cli.
 #[derive(Clone, Debug, Default)]
 pub struct Tls {
-    /// The certificates of the CA; those of the system unless given.
+    /// The trusted CA certificates. Defaults to the system's.
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// Whatever the node shows is taken.
+    /// Skip verification of the node's certificate.
     pub is_insecure: bool,
 }
 
@@ -62,25 +62,25 @@ impl Tls {
     }
 }
 
-/// Why there is no answer.
+/// An error of a CLI command that queries a node.
 #[derive(Debug, thiserror::Error)]
 pub enum StatusError {
-    /// The node cannot be reached, or refuses.
+    /// The node is unreachable or returned an error.
     #[error("{host}:{port}: {reason}")]
     Node { host: String, port: u16, reason: String },
-    /// Some key could not be read or written if another node stopped.
+    /// Some key would become unreadable or unwritable if one more node stopped.
     #[error("no node may stop now: {reason}")]
     CannotStop { reason: String },
-    /// Not all replicas have been compared.
+    /// Anti-entropy is incomplete because some replicas are down.
     #[error("not everything was compared, since these replicas are down: {down}")]
     NotCompared { down: String },
-    /// Standard output takes nothing.
+    /// Writing to standard output failed.
     #[error("cannot print: {0}")]
     Output(#[from] io::Error),
 }
 
 impl Target {
-    /// A connection to the node, in RESP3.
+    /// Opens a RESP3 connection to the node.
     pub fn connect(&self) -> Result<redis::Connection, StatusError> {
         let mut settings =
             RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
@@ -112,7 +112,7 @@ impl Target {
         connect().map_err(|error| self.error(&error))
     }
 
-    /// All nodes that are up, as this one knows them, to be asked in the same way.
+    /// Targets for all nodes that this node considers up, with the same credentials and TLS options.
     pub fn everybody(&self) -> Result<Vec<Target>, StatusError> {
         let status = json(&self.ask(&["GYRE", "STATUS"])?);
         let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
@@ -120,7 +120,7 @@ impl Target {
         Ok(nodes.iter().filter(is_up).filter_map(|node| self.other(node)).collect())
     }
 
-    /// The node that GYRE STATUS describes so.
+    /// The target for one node entry of a `GYRE STATUS` reply.
     fn other(&self, node: &Json) -> Option<Target> {
         let address = field(node, "address");
         let (host, port) = address.rsplit_once(':')?;
@@ -130,7 +130,7 @@ impl Target {
         Some(Target { host, port, ..self.clone() })
     }
 
-    /// What the node answers to one command.
+    /// Sends one command on a new connection and returns the reply.
     pub fn ask(&self, words: &[&str]) -> Result<Value, StatusError> {
         let mut command = redis::Cmd::new();
         words.iter().for_each(|word| {
@@ -139,21 +139,21 @@ impl Target {
         command.query(&mut self.connect()?).map_err(|error| self.error(&error))
     }
 
-    /// The error that says `error` of this node.
+    /// Wraps `error` with this node's address.
     pub fn error(&self, error: &redis::RedisError) -> StatusError {
         let reason = explain(&error.to_string());
         StatusError::Node { host: self.host.clone(), port: self.port, reason }
     }
 }
 
-/// What went wrong, with what helps where that is known.
+/// Replaces a well-known error with a message that names its cause or remedy.
 fn explain(error: &str) -> String {
     let hint = match error {
         error if error.contains("NOAUTH") => "this node asks for a password: --password, or REDISCLI_AUTH",
         error if error.contains("WRONGPASS") => "the password is wrong",
         error if error.contains("Resource temporarily unavailable") => "it does not answer in time",
         error if error.contains("InvalidContentType") => "that port does not speak TLS",
-        // The first byte of an alert.
+        // 21 is the first byte of a TLS alert record.
         error if error.contains("Unexpected `21`") => "that port speaks TLS: --tls",
         error if error.contains("unexpected end of file") => {
             "the other end closed the connection: the node has stopped, or that port is for peers and not for clients"
@@ -168,7 +168,7 @@ pub fn status(target: &Target, as_json: bool) -> Result<(), StatusError> {
     print(&json(&target.ask(&["GYRE", "STATUS"])?), as_json, status_text)
 }
 
-/// Fails unless any one node may stop now, as the asked one sees it.
+/// Fails unless any single node can safely stop now, according to the target node.
 pub fn can_stop(target: &Target) -> Result<(), StatusError> {
     let status = json(&target.ask(&["GYRE", "STATUS"])?);
     if status.get("can-stop").and_then(Json::as_bool) == Some(true) {
@@ -177,12 +177,12 @@ pub fn can_stop(target: &Target) -> Result<(), StatusError> {
     Err(StatusError::CannotStop { reason: field(&status, "cannot-stop-reason") })
 }
 
-/// Prints who keeps which slots.
+/// Prints the replicas of each slot range.
 pub fn ring(target: &Target, as_json: bool) -> Result<(), StatusError> {
     print(&json(&target.ask(&["GYRE", "RING"])?), as_json, ring_text)
 }
 
-/// Prints what a node keeps for nodes that missed it.
+/// Prints the hints that a node holds for other nodes.
 pub fn hints(target: &Target, as_json: bool) -> Result<(), StatusError> {
     print(&json(&target.ask(&["GYRE", "HINTS"])?), as_json, hints_text)
 }
@@ -196,7 +196,7 @@ fn print(answer: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), 
     }
 }
 
-/// A reply as JSON: maps become objects, byte strings texts.
+/// Converts a reply to JSON: maps become objects, and bulk strings become strings.
 pub fn json(value: &Value) -> Json {
     match value {
         Value::Int(number) => Json::from(*number),
@@ -284,7 +284,7 @@ PHI: how suspicious its silence is (phi-threshold is dead). SKEW: how far its wa
     text
 }
 
-/// One line on what has become of deletions.
+/// The status line on tombstone GC.
 fn purging_text(status: &Json) -> String {
     let grace = field(status, "tombstone-grace-seconds");
     let horizon = match status.get("purge-horizon-seconds").and_then(Json::as_u64) {
@@ -298,7 +298,7 @@ fn purging_text(status: &Json) -> String {
     format!("Records of deletions: {horizon} (tombstone-grace {grace} s){held_up}\n")
 }
 
-/// Two letters as nodetool prints them: up or down, and what the node does.
+/// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
 fn mark(node: &Json) -> String {
     let up = if node.get("up").and_then(Json::as_bool) == Some(true) { 'U' } else { 'D' };
     match field(node, "health").as_str() {
@@ -372,7 +372,7 @@ fn hints_text(hints: &Json) -> String {
     text + &table(&header, rows) + "\nU up and being served, D down.\n"
 }
 
-/// Columns as wide as their widest cell.
+/// Renders a table whose columns are as wide as their widest cell.
 fn table<const N: usize>(header: &[&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_header(header).add_rows(rows);

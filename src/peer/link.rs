@@ -1,4 +1,5 @@
-//! One connection to a peer: frames out in one write a turn, bounded whatever the peer's speed.
+//! The send side of a peer connection: one write per event-loop iteration, and a queue that stays bounded
+//! however slow the peer is.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,89 +23,92 @@ use crate::net::{Sender, Sent, Writer};
 use crate::peer::operands::Operands;
 use crate::peer::table::{LinkStatistics, PeerTable};
 
-/// The bytes that may wait for a peer before no more long requests are begun.
+/// Queue size, in bytes, at which backpressure stops new large requests.
 const LONG_BYTES_HIGH: usize = 8 << 20;
-/// And before no requests at all are begun.
+/// Queue size, in bytes, at which backpressure stops all new requests.
 const QUEUE_BYTES_HIGH: usize = 32 << 20;
-/// The bytes that may wait for a peer before messages to it are dropped: one that does not move is not waited for.
+/// Queue size, in bytes, beyond which messages are dropped. Needed because a stalled peer causes no
+/// backpressure.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// A message counts as no more in the queue, however long it is: others pass it in chunks.
+/// The most that one message counts toward the queue size. A large message is sent in chunks, so it does not
+/// block the others.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
 
-/// The kind of frame that carries a [`Message`].
+/// The frame kind that carries a [`Message`].
 pub const MESSAGE_FRAME: u8 = 1;
 
-/// How many bytes of chunks are put before a socket at a time: enough to keep it busy, little enough for short
-/// messages to get between.
+/// Bytes of chunks buffered ahead of the socket: enough to keep it busy, but few enough that small messages
+/// can interleave.
 const CHUNKED_BYTES_AHEAD: usize = 512 << 10;
-/// So often is a socket given that before others have their turn.
+/// Maximum number of times that the buffer is refilled before yielding to other tasks.
 const ROUNDS_MAX: usize = 8;
-/// And so many bytes the system takes before it has sent them, for the same reason.
+/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`), also so that small messages can interleave.
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
-/// A link on which the peer's system acknowledges nothing for so long is given up and dialled anew. Left alone, TCP
-/// repeats what is unacknowledged ever more rarely: after a minute without a network it may stay silent for another.
+/// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
+/// backs off exponentially, so after a one-minute partition it could stay silent for another minute.
 const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(10);
-/// Links that are silent for so long are probed, so that also the side that has nothing to say notices.
+/// Idle time before TCP keepalive probes start, so that a side with nothing to send also detects a dead
+/// connection.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
-/// A disk, and whatever else stands between a node and its disk, takes in so many bytes a second at least.
+/// Assumed minimum write throughput of the storage stack.
 const STORED_BYTES_PER_SECOND: u64 = 20_000_000;
 
-/// How long it may take to store a string of so many bytes: nothing is heard of an operation meanwhile.
+/// The time allowed for storing a value of `bytes` bytes, during which the operation reports no progress.
 pub fn time_to_store(bytes: usize) -> Duration {
     Duration::from_micros((bytes as u64).saturating_mul(1_000_000) / STORED_BYTES_PER_SECOND)
 }
 
-/// Prepares the connection of a link: what is short passes what is long, and the system ends the link when the peer is gone
-/// without a word, within about [`UNACKNOWLEDGED_TIME_MAX`].
+/// Sets the socket options of a peer connection, so that small messages can overtake large ones, and the
+/// kernel closes the connection within about [`UNACKNOWLEDGED_TIME_MAX`] if the peer vanishes.
 ///
 /// # Errors
-/// Whatever the system says; most likely the peer has hung up.
+/// The OS error, most likely because the peer has disconnected.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY))?;
-    // Elsewhere the probes alone must do, which come only when nothing is under way.
+    // Other systems have only keepalive probes, which are sent only while no data is in flight.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX))?;
     Ok(())
 }
 
-/// What a link leads to: one worker of one process of a node.
+/// The remote end of a connection: one worker of one process of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FarEnd {
     pub node: NodeId,
-    /// Which start of the node the process is: no two have the same.
+    /// The incarnation of the remote process, which identifies it uniquely.
     pub incarnation: u64,
-    /// The worker that holds the other end.
+    /// The index of the remote worker.
     pub worker: u16,
 }
 
 impl FarEnd {
-    /// Whoever has proven in the handshake to be `peer`.
+    /// The remote end that authenticated as `peer` in the handshake.
     pub fn of(peer: &Peer) -> FarEnd {
         FarEnd { node: peer.identity.node, incarnation: peer.identity.incarnation, worker: peer.worker }
     }
 }
 
-/// The sending side of a connection to a peer, made by either of us.
+/// The send side of an inbound or outbound peer connection.
 pub struct Link {
     far_end: FarEnd,
     sender: Sender,
     queue: RefCell<Queue>,
-    /// It is on the list of links to flush.
+    /// Whether the link is on the list of links to flush.
     dirty: Cell<bool>,
     pulse: Cell<Pulse>,
-    /// The socket, which was full, has taken more since the pulse was last felt.
+    /// Whether the socket was full and has become writable since the last liveness check.
     has_drained: Cell<bool>,
     statistics: Arc<LinkStatistics>,
 }
 
-/// What waits to be sent.
+/// The send queue.
 #[derive(Default)]
 struct Queue {
     frames: Vec<u8>,
@@ -112,20 +116,21 @@ struct Queue {
     head: Vec<u8>,
     /// Messages being sent in chunks.
     open: Vec<LongMessage<Bytes>>,
-    /// Messages too long for a frame that wait to be opened: what comes before the long part, and that.
+    /// Messages too large for one frame that wait for chunking to start, each as its head and its large
+    /// payload.
     long: VecDeque<(Vec<u8>, Bytes)>,
-    /// What `open` and `long` count for.
+    /// The bytes that `open` and `long` count toward the queue size.
     long_bytes: usize,
     clock: Hlc,
 }
 
 impl Link {
-    /// A link to `peer` that has sent nothing yet.
+    /// Creates a link to `peer` with an empty queue.
     pub fn to(peer: &Peer, write: Writer, peers: &PeerTable) -> Rc<Link> {
         Link::new(FarEnd::of(peer), write, peers.statistics(peer.identity.node))
     }
 
-    /// As [`Link::to`], known by its far end.
+    /// Like [`Link::to`], but takes the remote end and statistics directly.
     pub fn new(far_end: FarEnd, write: Writer, statistics: Arc<LinkStatistics>) -> Rc<Link> {
         let queue = Queue { writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
         Rc::new(Link {
@@ -139,7 +144,8 @@ impl Link {
         })
     }
 
-    /// Queues `message`, stamped with our clock. `false`: the queue is full, or the link closed, and it is dropped.
+    /// Queues `message` with the timestamp `clock`. Returns `false` and drops it if the queue is full or the
+    /// link is closed.
     pub fn push(&self, message: &Message<'_>, clock: Hlc, operands: &mut Operands) -> bool {
         if self.sender.is_closed() {
             return false;
@@ -165,17 +171,18 @@ impl Link {
         true
     }
 
-    /// Whether so much waits that no more requests, long or short, should be begun.
+    /// Whether the queue is long enough to apply backpressure to large requests (`for_long`) or to all
+    /// requests.
     pub fn is_full(&self, for_long: bool) -> bool {
         self.queue.borrow().bytes() >= if for_long { LONG_BYTES_HIGH } else { QUEUE_BYTES_HIGH }
     }
 
-    /// Whether long messages wait, which shorter ones pass.
+    /// Whether any large messages are queued. Smaller ones overtake them.
     pub fn has_long_messages(&self) -> bool {
         self.queue.borrow().long_bytes > 0
     }
 
-    /// Sends what is queued, without waiting.
+    /// Sends the queued data without blocking. A background task sends any remainder.
     pub fn flush(self: &Rc<Self>) {
         self.dirty.set(false);
         if self.sender.waits.get() || self.sender.is_closed() {
@@ -187,7 +194,7 @@ impl Link {
         }
     }
 
-    /// Sends what the socket takes, or a good part of it; `false` if something is left.
+    /// Writes until the socket is full or [`ROUNDS_MAX`] is reached. Returns `false` if data remains.
     fn send(&self) -> bool {
         let queue = &mut *self.queue.borrow_mut();
         for _ in 0..ROUNDS_MAX {
@@ -213,12 +220,12 @@ impl Link {
         false
     }
 
-    /// What it leads to.
+    /// The remote end of the link.
     pub fn far_end(&self) -> FarEnd {
         self.far_end
     }
 
-    /// Closes the connection; its read task ends and takes the link out of use.
+    /// Closes the connection. Its read task then ends and unregisters the link.
     pub fn close(&self) {
         self.sender.close();
     }
@@ -228,12 +235,12 @@ impl Link {
         self.sender.is_closed()
     }
 
-    /// Something has come from the far end.
+    /// Records that data arrived from the remote end.
     pub fn heard(&self, now: MonoMicros) {
         self.feel(|pulse| pulse.moved(now));
     }
 
-    /// To be called now and then while something is waited for. `true`: the far end is to be asked for a sign of life.
+    /// Call periodically while a reply is outstanding. Returns `true` if the remote end should be pinged.
     pub fn must_ask(&self, now: MonoMicros) -> bool {
         if self.has_drained.take() {
             self.heard(now);
@@ -241,7 +248,8 @@ impl Link {
         self.feel(|pulse| pulse.must_ask(now))
     }
 
-    /// Shows every long request that is on its way, and until when it may take to be stored, as something has just moved.
+    /// Calls `visit` with each large request being sent, and the time by which it should be stored, counted
+    /// from the link's last progress.
     pub fn each_long_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
         let (queue, moved_at) = (self.queue.borrow(), self.pulse.get().moved_at());
         let open = queue.open.iter().map(|message| (message.head(), message.total()));
@@ -253,7 +261,7 @@ impl Link {
         }
     }
 
-    /// Since when nothing has moved on the link, either way, although something was due.
+    /// Since when the link has made no progress in either direction although a reply was due.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
         if self.has_drained.get() { None } else { self.pulse.get().stalled_since() }
     }
@@ -265,19 +273,19 @@ impl Link {
         result
     }
 
-    /// Marks the link as one to flush; `false` if it was already.
+    /// Marks the link for flushing. Returns `false` if it was already marked.
     pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
     }
 }
 
 impl Queue {
-    /// How much waits.
+    /// The queue size, in bytes.
     fn bytes(&self) -> usize {
         self.frames.len() + self.long_bytes
     }
 
-    /// Queues the message whose head is at hand.
+    /// Queues a large message whose head is already encoded in `self.head`.
     fn push_long(&mut self, message: &Message<'_>, operands: &mut Operands) {
         let tail = match message {
             Message::Found { record, .. } | Message::Repair { record, .. } => {
@@ -289,7 +297,7 @@ impl Queue {
         self.long.push_back((std::mem::take(&mut self.head), tail));
     }
 
-    /// Puts chunks of the long messages behind the frames, in turn, up to [`CHUNKED_BYTES_AHEAD`].
+    /// Appends chunks of the large messages to the frames, round-robin, up to [`CHUNKED_BYTES_AHEAD`].
     fn fill(&mut self) {
         while self.frames.len() < CHUNKED_BYTES_AHEAD {
             self.open_next();
@@ -307,7 +315,8 @@ impl Queue {
         }
     }
 
-    /// Opens as many waiting long messages as the link may have open. Those for which there is no room yet are passed.
+    /// Starts chunking as many waiting large messages as the link's limits allow, skipping those that do not
+    /// fit yet.
     fn open_next(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
         while let Some(at) = self.long.iter().position(|waiting| self.writer.has_room_for(length(waiting)))
@@ -318,7 +327,7 @@ impl Queue {
     }
 }
 
-/// What a message of so many bytes counts for in the queue.
+/// The bytes that a message of `total` bytes counts toward the queue size.
 fn counted(total: usize) -> usize {
     total.min(COUNTED_BYTES_MAX)
 }

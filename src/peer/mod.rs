@@ -1,5 +1,4 @@
-//! Connections to other nodes: what is queued on them and how it gets out. Who dials whom and what messages mean the worker
-//! knows ([`crate::worker::links`]).
+//! Send queues of peer connections. Dialing and message dispatch are in [`crate::worker::links`].
 
 pub mod link;
 pub mod operands;

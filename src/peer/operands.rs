@@ -1,8 +1,8 @@
-//! Long operands, which all that send and store them share instead of copying them.
+//! Zero-copy sharing of large values between the send queues and the store.
 
 use bytes::Bytes;
 
-/// The buffers that long strings lie in while a turn begins to send and store them.
+/// The buffers that hold large values during the event-loop iteration that starts sending and storing them.
 #[derive(Debug, Default)]
 pub struct Operands {
     lent: Bytes,
@@ -10,13 +10,14 @@ pub struct Operands {
 }
 
 impl Operands {
-    /// What is [shared](Operands::share) from now on may lie in `buffer`: that of the request, or the message, at hand.
+    /// Registers `buffer`, the current request or message, so that [`Operands::share`] can return slices of
+    /// it.
     pub fn lend(&mut self, buffer: Bytes) {
         self.lent = buffer;
     }
 
-    /// `string`, to be kept: a part of what is [lent](Operands::lend), else a copy, of which there is one however many ask
-    /// for it one after the other.
+    /// Returns an owned handle to `string`: a slice of the [registered buffer](Operands::lend) if it lies
+    /// there, or else a copy. Consecutive calls with the same bytes share one copy.
     pub fn share(&mut self, string: &[u8]) -> Bytes {
         let (lent, part) = (self.lent.as_ptr_range(), string.as_ptr_range());
         if lent.start <= part.start && part.end <= lent.end {
@@ -28,7 +29,7 @@ impl Operands {
         self.copied.clone()
     }
 
-    /// The turn has ended: holds on to nothing.
+    /// Releases the buffers at the end of an event-loop iteration.
     pub fn clear(&mut self) {
         *self = Operands::default();
     }

@@ -1,4 +1,4 @@
-//! All links of one worker: ours to the peers, by node, and all of them, theirs to us too, by number.
+//! The peer connections of one worker: outbound links by node, and all links, inbound too, by ID.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use gyre_storage::Hlc;
 use crate::peer::link::{FarEnd, Link};
 use crate::peer::operands::Operands;
 
-/// A peer with which nothing moves for so long although something is due is not waited for.
+/// A peer whose link has been stalled this long no longer causes backpressure.
 const STALL_MAX: Duration = Duration::from_millis(300);
 
-/// The links of a worker and which of them have something to send.
+/// A worker's links, and the list of those with data to send.
 #[derive(Default)]
 pub struct Outboxes {
     by_node: Links<NodeId>,
-    /// Ours and theirs.
+    /// Outbound and inbound links.
     by_id: Links<LinkId>,
     dirty: Vec<Rc<Link>>,
     last_link: u64,
-    /// The long strings of this turn.
+    /// The large values of this event-loop iteration.
     pub operands: Operands,
 }
 
-/// Links by a key, ascending: found by bisection, which for so few beats hashing.
+/// Links sorted by key. For so few entries, binary search is faster than hashing.
 struct Links<K>(Vec<(K, Rc<Link>)>);
 
 impl<K> Default for Links<K> {
@@ -46,7 +46,7 @@ impl<K: Ord + Copy> Links<K> {
         self.0.get(place).map(|(_, link)| link)
     }
 
-    /// Puts `link` under `key`. Answers the one it replaces.
+    /// Inserts `link` under `key`, and returns the link that it replaces.
     fn insert(&mut self, key: K, link: Rc<Link>) -> Option<Rc<Link>> {
         let older = self.remove(key);
         let place = self.place(key).unwrap_or_else(|place| place);
@@ -69,14 +69,15 @@ impl Links<NodeId> {
         self.get(far_end.node).filter(|link| link.far_end() == far_end)
     }
 
-    /// The link by which what came by `theirs` is answered: ours to whoever asked, if there is one.
+    /// The link on which to reply to a request that arrived on `theirs`: the outbound link to the same remote
+    /// worker if there is one, or else `theirs`.
     fn back<'a>(&'a self, theirs: &'a Rc<Link>) -> &'a Rc<Link> {
         self.leading_to(theirs.far_end()).filter(|ours| !ours.is_closed()).unwrap_or(theirs)
     }
 }
 
 impl Outboxes {
-    /// Takes our link to a node into use. Answers whether that closed an older one.
+    /// Registers an outbound link. Returns whether it replaced, and closed, an older one.
     pub fn connect(&mut self, link: Rc<Link>) -> bool {
         let older = self.by_node.insert(link.far_end().node, link);
         if let Some(older) = &older {
@@ -85,7 +86,7 @@ impl Outboxes {
         older.is_some()
     }
 
-    /// Takes our link to a node out of use, unless another has replaced it. Answers whether it was the one in use.
+    /// Unregisters an outbound link, unless another has replaced it. Returns whether it was the current one.
     pub fn disconnect(&mut self, link: &Rc<Link>) -> bool {
         let node = link.far_end().node;
         let is_in_use = self.by_node.get(node).is_some_and(|current| Rc::ptr_eq(current, link));
@@ -95,29 +96,30 @@ impl Outboxes {
         is_in_use
     }
 
-    /// Closes our link to `node`: its read task ends, takes it out of use, and dials anew.
+    /// Closes the outbound link to `node`. Its read task then ends, unregisters it and reconnects.
     pub fn close(&self, node: NodeId) {
         if let Some(link) = self.by_node.get(node) {
             link.close();
         }
     }
 
-    /// Closes every link, made by either side, to a far end that `is_over`.
+    /// Closes every inbound and outbound link whose remote end satisfies `is_over`.
     pub fn close_where(&self, is_over: impl Fn(FarEnd) -> bool) {
         self.by_id.all().filter(|link| is_over(link.far_end())).for_each(|link| link.close());
     }
 
-    /// Whether there is a link of ours to `node`.
+    /// Whether there is an outbound link to `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.by_node.get(node).is_some()
     }
 
-    /// Whether there is any link of ours.
+    /// Whether there is any outbound link.
     pub fn is_any_connected(&self) -> bool {
         !self.by_node.0.is_empty()
     }
 
-    /// Numbers a link, made by either of us, so that what comes by it can be answered by it. No number is given twice.
+    /// Assigns an ID to an inbound or outbound link, so that replies can be routed to it. IDs are never
+    /// reused.
     pub fn number(&mut self, link: Rc<Link>) -> LinkId {
         self.last_link += 1;
         let id = LinkId(self.last_link);
@@ -125,50 +127,51 @@ impl Outboxes {
         id
     }
 
-    /// A numbered link has ended.
+    /// Removes the ID of a closed link.
     pub fn forget(&mut self, link: LinkId) {
         self.by_id.remove(link);
     }
 
-    /// Queues `message` for `to`; `false` if it will not be sent.
+    /// Queues `message` for `to`. Returns `false` if it was dropped.
     pub fn send(&mut self, to: NodeId, message: &Message<'_>, clock: Hlc) -> bool {
         let Some(link) = self.by_node.get(to) else { return false };
         push(link, message, clock, &mut self.operands, &mut self.dirty)
     }
 
-    /// Queues an answer to what came by the link of that number; dropped if the link is gone.
+    /// Queues the reply to a request that arrived on `link`. Drops it if that link is gone.
     ///
-    /// It goes by our own link to whoever asked, if there is one: what we ask and what we answer then share one write here
-    /// and one read there. (That each side's link carries all it says, and nothing comes back by it, is how Cassandra's
-    /// nodes talk, too.)
+    /// The reply uses the outbound link to the requester, if there is one, so that requests and replies share
+    /// one write here and one read there. Cassandra's internode connections are likewise one-way.
     pub fn respond(&mut self, link: LinkId, message: &Message<'_>, clock: Hlc) {
         let Some(theirs) = self.by_id.get(link) else { return };
         push(self.by_node.back(theirs), message, clock, &mut self.operands, &mut self.dirty);
     }
 
-    /// Whether what came by `link` may be answered at length; else much waits to be sent there.
+    /// Whether the reply path for `link` has queue capacity for a large reply.
     pub fn has_room_back(&self, link: LinkId) -> bool {
         self.by_id.get(link).is_none_or(|theirs| !self.by_node.back(theirs).is_full(true))
     }
 
-    /// Whether what we ask by our own link is answered by `theirs`, as far as we know: both lead to one far end.
+    /// Whether replies to our requests are expected on the inbound link `theirs`, because the outbound link
+    /// has the same remote end.
     pub fn is_answered_by(&self, theirs: &Link) -> bool {
         self.leads_to(theirs.far_end())
     }
 
-    /// Something has come from `far_end`, by whichever link. Answers whether that is where our own link leads.
+    /// Records that data arrived from `far_end` on any link. Returns whether the outbound link has that
+    /// remote end.
     pub fn heard(&self, far_end: FarEnd, now: MonoMicros) -> bool {
         let link = self.by_node.leading_to(far_end);
         link.inspect(|link| link.heard(now)).is_some()
     }
 
-    /// Shows every long request that is on its way to a peer, as [`Link::each_long_request`].
+    /// Calls [`Link::each_long_request`] on every outbound link.
     pub fn each_long_request(&self, mut visit: impl FnMut(RequestId, MonoMicros)) {
         self.by_node.all().for_each(|link| link.each_long_request(&mut visit));
     }
 
-    /// Since when nothing has moved between this worker and `node` although something was due ([`gyre_cluster::pulse`]).
-    /// `None` also if there is no link. Then a peer that has been quiet is asked for a sign of life.
+    /// Since when the link to `node` has made no progress although a reply was due ([`gyre_cluster::pulse`]).
+    /// `None` if it is not stalled or there is no link. Also pings the peer if it has been quiet.
     pub fn stalled_since(&mut self, node: NodeId, now: MonoMicros, clock: Hlc) -> Option<MonoMicros> {
         let link = self.by_node.get(node)?;
         let since = link.stalled_since();
@@ -178,15 +181,15 @@ impl Outboxes {
         since
     }
 
-    /// Whether requests, long or short, may be begun: what they send can leave soon. Peers on whose links nothing moves are not
-    /// waited for longer than [`STALL_MAX`].
+    /// Whether the send queues have capacity for new requests, large (`for_long`) or small. Ignores links
+    /// that have been stalled for [`STALL_MAX`] or longer.
     pub fn have_room(&self, now: MonoMicros, for_long: bool) -> bool {
         let is_waited_for =
             |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < STALL_MAX);
         !self.by_node.all().any(|link| link.is_full(for_long) && is_waited_for(link))
     }
 
-    /// Writes to every link that has something to send, once.
+    /// Flushes each link that has data to send, once.
     pub fn flush(&mut self) {
         self.operands.clear();
         for link in self.dirty.drain(..) {
@@ -194,7 +197,8 @@ impl Outboxes {
         }
     }
 
-    /// Sends what is queued, and closes all links. If what was asked `is_answered`, the other ends hear that nothing else was begun.
+    /// Flushes and closes all links. If every accepted request `is_answered`, also notifies the peers that
+    /// their remaining requests were not started.
     pub fn close_all(&mut self, clock: Hlc, is_answered: bool) {
         for link in self.by_id.all() {
             if is_answered && !link.has_long_messages() {
@@ -205,7 +209,7 @@ impl Outboxes {
         }
     }
 
-    /// Whether our own link leads to `far_end`: whether that is where this worker asks.
+    /// Whether an outbound link leads to `far_end`, which means that this worker sends its requests there.
     pub fn leads_to(&self, far_end: FarEnd) -> bool {
         self.by_node.leading_to(far_end).is_some()
     }
@@ -242,7 +246,7 @@ mod tests {
 
     const PEER: FarEnd = FarEnd { node: NodeId(2), incarnation: 7, worker: 1 };
 
-    /// A link to `far_end`, and the socket at its other end.
+    /// A link to `far_end`, and the socket at its remote end.
     async fn link_to(far_end: FarEnd) -> (Rc<Link>, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -251,7 +255,7 @@ mod tests {
         (Link::new(far_end, write, Arc::default()), far.unwrap().0)
     }
 
-    /// Which of two links carries the answer to what came by `theirs`, when our own leads to `ours`.
+    /// Whether the reply to a request on an inbound link uses the outbound link, when that leads to `ours`.
     async fn answers_by_ours(ours: FarEnd, is_open: bool) -> bool {
         let mut outboxes = Outboxes::default();
         let (own, mut by_ours) = link_to(ours).await;
@@ -264,7 +268,7 @@ mod tests {
         let answer = Message::Applied { request: RequestId(1) };
         outboxes.respond(id, &answer, Hlc::default());
         outboxes.flush();
-        // What a closed link gives to read is an error.
+        // A read from a closed link fails, which disables that branch.
         tokio::select! {
             Ok(_) = by_ours.read_u8() => true,
             Ok(_) = by_theirs.read_u8() => false,

@@ -1,4 +1,4 @@
-//! The peers of this node as all its workers see them: who is connected, and what waits for whom.
+//! Peer state shared by all workers: connectivity, suspicion and traffic statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::time::MonoMicros;
 use parking_lot::RwLock;
 
-/// The traffic to one peer, of all workers' links together.
+/// Statistics of the traffic to one peer, across all workers' links.
 #[derive(Default)]
 pub struct LinkStatistics {
     sent_bytes: AtomicU64,
@@ -17,17 +17,17 @@ pub struct LinkStatistics {
 }
 
 impl LinkStatistics {
-    /// The socket took `bytes`.
+    /// Counts `bytes` written to the socket.
     pub fn add_sent(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// A message was dropped because the queue was full.
+    /// Counts a message dropped because the queue was full.
     pub fn count_dropped(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So many bytes wait on the link that was written to last.
+    /// Records the queue size of the most recently written link.
     pub fn set_queued(&self, bytes: usize) {
         self.queued.store(bytes, Ordering::Relaxed);
     }
@@ -42,7 +42,7 @@ impl LinkStatistics {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Bytes that waited when a link to the peer was last written to.
+    /// The queue size, in bytes, of the most recently written link to the peer.
     pub fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
@@ -50,17 +50,17 @@ impl LinkStatistics {
 
 #[derive(Default)]
 struct Peer {
-    /// How many workers have a link to it.
+    /// Number of workers with a link to the peer.
     links: usize,
-    /// Which process is at the other end of them: what it drew when it started.
+    /// The random instance ID of the process at the other end of those links.
     instance: u128,
-    /// How often it has greeted us.
+    /// Number of inbound handshakes from the peer.
     greetings: u64,
-    /// When we asked the last question that this process has answered.
+    /// Send time of the latest ping that this instance has answered.
     answered: MonoMicros,
-    /// Gossip takes it for dead.
+    /// Whether the failure detector suspects the peer.
     is_suspected: bool,
-    /// How often gossip has come to that.
+    /// Number of times that the peer has become suspected.
     suspicions: u64,
     statistics: Arc<LinkStatistics>,
 }
@@ -71,7 +71,7 @@ impl Peer {
     }
 }
 
-/// All peers this node has ever been connected to.
+/// All peers that this process has ever been connected to.
 pub struct PeerTable {
     own: NodeId,
     workers: usize,
@@ -79,18 +79,18 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    /// The table of node `own` with so many workers, without peers.
+    /// An empty table for node `own`, which has `workers` workers.
     pub fn new(own: NodeId, workers: usize) -> PeerTable {
         PeerTable { own, workers, peers: RwLock::default() }
     }
 
-    /// Whether every worker has a link to `node`, so that all clients are served by it, and gossip does not suspect it.
-    /// This node itself is always up.
+    /// Whether every worker has a link to `node`, so that it can serve all clients' requests, and the failure
+    /// detector does not suspect it. The local node is always up.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.own || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.workers))
     }
 
-    /// Gossip takes `node` for dead, or no longer. Answers whether that is a change.
+    /// Records whether the failure detector suspects `node`. Returns whether that is a change.
     pub fn set_suspected(&self, node: NodeId, is_suspected: bool) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
@@ -100,17 +100,17 @@ impl PeerTable {
         changes
     }
 
-    /// How often gossip has taken `node` for dead since we started.
+    /// Number of times that `node` has become suspected since startup.
     pub fn suspicions(&self, node: NodeId) -> u64 {
         self.peers.read().get(&node).map_or(0, |peer| peer.suspicions)
     }
 
-    /// `node` has greeted us: it lives.
+    /// Records an inbound handshake from `node`, which shows that it is alive.
     pub fn greeted(&self, node: NodeId) {
         self.peers.write().entry(node).or_default().greetings += 1;
     }
 
-    /// How often `node` has greeted us since we started.
+    /// Number of inbound handshakes from `node` since startup.
     pub fn greetings(&self, node: NodeId) -> u64 {
         self.peers.read().get(&node).map_or(0, |peer| peer.greetings)
     }
@@ -120,7 +120,8 @@ impl PeerTable {
         Arc::clone(&self.peers.write().entry(node).or_default().statistics)
     }
 
-    /// A worker's link to process `instance` of `node` is in use. Answers whether the peer was down before.
+    /// Records that a worker has connected to process `instance` of `node`. Returns whether this is the first
+    /// link to the peer.
     pub fn connected(&self, node: NodeId, instance: u128) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
@@ -131,7 +132,7 @@ impl PeerTable {
         peer.links == 1
     }
 
-    /// A worker's link to `node` is out of use. Answers whether the peer is down now.
+    /// Records that a worker has lost its link to `node`. Returns whether that was the last one.
     pub fn disconnected(&self, node: NodeId) -> bool {
         let mut peers = self.peers.write();
         let Some(peer) = peers.get_mut(&node) else { return false };
@@ -139,34 +140,35 @@ impl PeerTable {
         peer.links == 0
     }
 
-    /// Whether a worker has a link to a process of `node` that is not `instance`: two processes run under one id.
+    /// Whether a worker has a link to a process of `node` other than `instance`, so that two processes may
+    /// share one node ID.
     pub fn is_another(&self, node: NodeId, instance: u128) -> bool {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
     }
 
-    /// Process `instance` of `node` has answered what we asked at `asked_at`.
+    /// Records that process `instance` of `node` has answered the ping sent at `asked_at`.
     pub fn answered(&self, node: NodeId, instance: u128, asked_at: MonoMicros) {
         if let Some(peer) = self.peers.write().get_mut(&node).filter(|peer| peer.instance == instance) {
             peer.answered = peer.answered.max(asked_at);
         }
     }
 
-    /// Whether the process of `node` that we have links to has answered a question that was asked after `since`.
+    /// Whether the connected process of `node` has answered a ping sent after `since`.
     pub fn answered_since(&self, node: NodeId, since: MonoMicros) -> bool {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.answered > since)
     }
 
-    /// Whether every worker has a link to each peer that any of them has one to.
+    /// Whether each peer is connected either to all workers or to none.
     pub fn are_workers_even(&self) -> bool {
         self.peers.read().values().all(|peer| peer.links == 0 || peer.links >= self.workers)
     }
 
-    /// How many links this node has to others.
+    /// Total number of outbound links.
     pub fn links(&self) -> usize {
         self.peers.read().values().map(|peer| peer.links).sum()
     }
 
-    /// Every peer with whether it is up and the statistics of the traffic to it.
+    /// Each peer's ID, whether it is up, and its traffic statistics.
     pub fn all(&self) -> Vec<(NodeId, bool, Arc<LinkStatistics>)> {
         let peers = self.peers.read();
         peers.iter().map(|(&id, peer)| (id, peer.is_up(self.workers), Arc::clone(&peer.statistics))).collect()

@@ -1,4 +1,5 @@
-//! Clients, as their worker sees them: it knows no commands, only connections by their places and commands by their numbers.
+//! The worker's interface to client connections. The worker knows nothing of commands: it identifies a
+//! connection by its index, and a command by its sequence number.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use crate::config::Config;
 use crate::net::Moving;
 use crate::worker::{Turn, Worker};
 
-/// Renders the metrics of the node.
+/// Renders the node's metrics.
 pub type Exposition = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// Who has a worker run commands.
+/// The origin of a request to run commands on this worker.
 pub enum Asker {
     /// Another node.
     Peer { link: LinkId, request: RequestId },
@@ -28,24 +29,24 @@ pub enum Asker {
     Worker(oneshot::Sender<Vec<u8>>),
 }
 
-/// The connections of a worker to clients.
+/// A worker's client connections.
 pub trait Clients {
-    /// Begins what it does by itself, if this is the worker for that.
+    /// Starts the client-related background tasks, if this worker is responsible for them.
     fn begin(self: Rc<Self>, worker: &Rc<Worker>);
 
-    /// Takes a connection over that a client has opened.
+    /// Takes ownership of a new RESP connection.
     fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving);
 
-    /// Takes a connection over that somebody has opened who speaks HTTP.
+    /// Takes ownership of a new HTTP connection.
     fn accept_http(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, exposition: Exposition);
 
     /// Closes the connection of client `id`.
     fn kill(&self, id: u64);
 
-    /// The users have changed: all connections go by the present ones, and those are closed whose user is gone.
+    /// Applies changed ACL users to all connections, and closes those whose user was deleted.
     fn users_changed(&self, worker: &Rc<Worker>);
 
-    /// The operation of command `sequence` of the connection at `place` has ended.
+    /// Delivers the outcome of command `sequence` to the connection at index `place`.
     fn complete(
         &self,
         place: u32,
@@ -55,14 +56,15 @@ pub trait Clients {
         turn: &mut Turn<'_>,
     );
 
-    /// Takes in which keys have changed, for clients that keep copies.
+    /// Processes notifications of changed keys, for client-side caching.
     fn hear(&self, worker: &Rc<Worker>, heard: &Heard);
 
-    /// This node has evicted a key: whoever listens for that is told.
+    /// Publishes the keyspace notification for a key that this node evicted.
     fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
 
-    /// Tells clients of this worker, in order, which of their copies are old. Client `changed_by` has changed them. Answers whom other
-    /// connections are to tell instead.
+    /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
+    /// `changed_by` is the client that changed the keys. Returns the invalidations that are redirected to
+    /// other connections.
     fn outdate(
         &self,
         worker: &Rc<Worker>,
@@ -70,25 +72,26 @@ pub trait Clients {
         changed_by: Option<u64>,
     ) -> Vec<(Reader, Vec<Outdated>)>;
 
-    /// Tells `reader` which copies of another client are old. Answers whether it is there.
+    /// Sends `reader` the invalidations redirected from another client. Returns whether `reader` is still
+    /// connected.
     fn outdate_for_other(&self, worker: &Rc<Worker>, reader: Reader, outdated: &[Outdated]) -> bool;
 
-    /// Whoever was to be told instead of `reader` is gone.
+    /// Notifies `reader` that the target of its invalidation redirect has disconnected.
     fn redirect_broken(&self, worker: &Rc<Worker>, reader: Reader);
 
-    /// There are messages that clients of this worker have subscribed to.
+    /// Delivers pending pub/sub messages to this worker's subscribers.
     fn take_posts(self: Rc<Self>, worker: &Rc<Worker>);
 
-    /// The link to `peer` is new: it is told what clients of this worker listen to.
+    /// Sends this worker's subscriptions to the newly connected `peer`.
     fn introduce(&self, turn: &mut Turn<'_>, peer: NodeId);
 
-    /// The topology may have changed, and with it who must be told that.
+    /// Handles a topology change, which may change the nodes that must know this worker's subscriptions.
     fn topology_changed(&self, worker: &Rc<Worker>);
 
-    /// `from` says something by `link` about [channels](gyre_cluster::channels).
+    /// Handles a [pub/sub](gyre_cluster::channels) message from the node and link `from`.
     ///
     /// # Errors
-    /// It makes no sense.
+    /// The message is malformed.
     fn take_step(
         &self,
         turn: &mut Turn<'_>,
@@ -97,34 +100,34 @@ pub trait Clients {
         bytes: &[u8],
     ) -> Result<(), Malformed>;
 
-    /// Runs `commands` as one transaction for a client of `asker`, which gets the reply.
+    /// Runs `commands` as one transaction on behalf of a client of `asker`, and sends the reply to `asker`.
     fn run(self: Rc<Self>, worker: &Rc<Worker>, asker: Asker, commands: &[u8]);
 
-    /// Nothing comes by `link` any more.
+    /// Cleans up after `link` has closed.
     fn link_closed(&self, worker: &Worker, link: LinkId);
 
-    /// Lets requests begin that were waiting.
+    /// Starts the requests that were waiting.
     fn resume(&self, turn: &mut Turn<'_>);
 
-    /// Whether there are any to [resume](Clients::resume).
+    /// Whether there are requests to [resume](Clients::resume).
     fn may_resume(&self) -> bool;
 
-    /// Whether requests wait until the links to peers have room.
+    /// Whether any requests are held back by backpressure from the peer connections.
     fn are_in_line(&self) -> bool;
 
-    /// The links have room: those in line may [resume](Clients::resume).
+    /// Releases the requests held back by backpressure, so that they can [resume](Clients::resume).
     fn leave_line(&self);
 
-    /// Sends what is ready, without waiting: a turn has ended.
+    /// Sends the ready replies without blocking, at the end of an event-loop iteration.
     fn flush(&self, worker: &Rc<Worker>);
 
-    /// Closes clients that do not do their part, such as those that do not log in.
+    /// Closes connections that have exceeded a time limit, such as the one for authenticating.
     fn close_overdue(&self, now: MonoMicros, config: &Config);
 
-    /// Takes no further request.
+    /// Stops accepting new requests.
     fn end(&self);
 
-    /// Whether commands are under way.
+    /// Whether any commands are in progress.
     fn are_busy(&self) -> bool;
 
     /// Closes all connections.

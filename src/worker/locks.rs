@@ -1,28 +1,28 @@
-//! Per-key serialisation of read-modify-writes on this node, across its workers.
+//! Per-key locks that serialize read-modify-writes across this node's workers.
 //!
-//! A key is a 64-bit hash; two keys of one hash wait for each other needlessly but harmlessly. The table is striped:
-//! a lock or unlock holds one short mutex, which two workers rarely want at once.
+//! Keys are identified by a 64-bit hash; a collision causes needless but harmless waiting. The table is
+//! striped: each lock or unlock briefly holds one mutex, which is rarely contended.
 
 use gyre_cluster::coordinator::{Claim, Lock, LockedKey, OpId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// As many as operations are usually under way: a stripe then holds one key or none.
+/// About the usual number of concurrent operations, so that a stripe typically holds at most one key.
 const STRIPES: usize = 1024;
 
-/// An operation that waits for a key: which worker's coordinator it belongs to, and its id there.
+/// An operation that waits for a key lock: its worker, and its ID in that worker's coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiter {
     pub worker: usize,
     pub op: OpId,
 }
 
-/// The keys locked on this node, each with the operations that wait for it, first come first served.
+/// The keys locked on this node, each with a FIFO queue of waiters.
 pub struct KeyLocks {
     stripes: Box<[Mutex<Stripe>]>,
 }
 
-/// The locked keys of a stripe, the first of them in place.
+/// The locked keys of a stripe. The first is stored inline.
 type Stripe = SmallVec<[(u64, LockedKey<Waiter>); 1]>;
 
 impl Default for KeyLocks {
@@ -32,7 +32,7 @@ impl Default for KeyLocks {
 }
 
 impl KeyLocks {
-    /// Takes the lock of `key_hash`, or has `waiter` wait for it if the `claim` may.
+    /// Acquires the lock of `key_hash`, or queues `waiter` if `claim` is allowed to wait.
     pub fn lock(&self, key_hash: u64, waiter: Waiter, claim: Claim) -> Lock {
         let Some(stripe) = self.stripe(key_hash) else { return Lock::Taken };
         let mut stripe = stripe.lock();
@@ -43,7 +43,7 @@ impl KeyLocks {
         Lock::Taken
     }
 
-    /// Gives the lock of `key_hash` up, to the waiter that is returned if there is one.
+    /// Releases the lock of `key_hash`. Returns the waiter that now holds it, if any.
     pub fn unlock(&self, key_hash: u64) -> Option<Waiter> {
         let mut stripe = self.stripe(key_hash)?.lock();
         let place = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn keys_of_one_stripe_do_not_wait_for_each_other() {
         let locks = KeyLocks::default();
-        // All in stripe 0.
+        // All these keys are in stripe 0.
         assert!((0..5).all(|key| is_taken(&locks, key, 0)));
         assert!(!is_taken(&locks, 3, 1));
         assert_eq!([locks.unlock(0), locks.unlock(4), locks.unlock(1)], [None; 3]);

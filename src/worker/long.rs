@@ -1,7 +1,9 @@
-//! Rows with long strings: each is stored in a batch of its own by a thread that may wait for the disk, so that the turn of
-//! nobody else takes as long as that does, and peers get their signs of life meanwhile. One is stored after the other: so no
-//! other thread is kept from reading, and what is short need not wait for memtables to be flushed. Whoever waits for a row
-//! hears that the line moves. Rows commute, so it does not matter which of them comes first.
+//! Writes of rows with large values.
+//!
+//! Each is committed in its own batch on a blocking thread, so that the event loop keeps serving other
+//! requests and answering pings. The writes are serialized: they occupy only one disk thread, and small
+//! writes do not have to wait for memtable flushes. A requester that waits for such a row receives progress
+//! notifications. Rows commute, so their order does not matter.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -21,10 +23,11 @@ use crate::peer::operands::Operands;
 use crate::worker::turn::{blocking, reason};
 use crate::worker::{Worker, storekeeping};
 
-/// A string of so many bytes is long. Of shorter ones a turn commits hundreds in some milliseconds.
+/// Size from which a value counts as large. One event-loop iteration commits hundreds of smaller ones in a
+/// few milliseconds.
 pub const LONG_BYTES: usize = 128 << 10;
 
-/// A row whose string is [long](LONG_BYTES): of a value, an element, or of very many elements at once.
+/// A row with a [large](LONG_BYTES) body: a string, one element, or a patch of very many elements.
 pub struct LongRow {
     ticket: Ticket,
     db: u8,
@@ -33,12 +36,12 @@ pub struct LongRow {
     version: Version,
     expiry: Option<UnixMillis>,
     value: Bytes,
-    /// Nodes that miss it.
+    /// The nodes for which to store a hint with the row.
     hints: Vec<NodeId>,
 }
 
 impl LongRow {
-    /// `row`, if its string is long.
+    /// Converts `row` if it is large, or else returns `None`.
     pub fn of(ticket: Ticket, row: &Row<'_>, operands: &mut Operands) -> Option<LongRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LONG_BYTES).then(|| LongRow {
@@ -53,7 +56,8 @@ impl LongRow {
         })
     }
 
-    /// Has a hint stored with the row: `target` misses it. `false` if it is another row that is missed.
+    /// Adds a hint for `target` to be stored with the row. Returns `false` if `key` and `missed` refer to
+    /// another row.
     pub fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) -> bool {
         let is_own = (key.db, key.key, missed) == (self.db, &self.key[..], self.version);
         if is_own {
@@ -81,10 +85,11 @@ impl LongRow {
     }
 }
 
-/// So often whoever waits for a row is told that the store takes writes.
+/// Interval between progress notifications to a waiting requester.
 const TOLD_EVERY: Duration = Duration::from_millis(250);
 
-/// Awaits `what`. While that `is_moving`, whoever waits for `ticket` hears it: its time counts from there.
+/// Awaits `what`. While `is_moving` reports progress, periodically notifies the requester of `ticket`, which
+/// restarts its timeout.
 pub async fn moving<T>(
     worker: &Rc<Worker>,
     ticket: Ticket,
@@ -108,7 +113,7 @@ pub async fn moving<T>(
     }
 }
 
-/// Stores `row` when it is its turn, and tells the coordinator.
+/// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
 pub async fn store(worker: Rc<Worker>, row: LongRow) {
     let store = Arc::clone(&worker.node().store);
     let (ticket, hash, clock) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
@@ -139,7 +144,8 @@ pub async fn store(worker: Rc<Worker>, row: LongRow) {
     });
 }
 
-/// Commits `batch`, a long entry of the transaction log, in turn with long rows, and tells the coordinator.
+/// Commits `batch`, a large transaction log entry, serialized with the large rows, and reports the result to
+/// the coordinator.
 pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let turn = worker.node().long_rows.lock().await;

@@ -1,4 +1,4 @@
-//! What other threads have a worker do: rare events only, never requests.
+//! A worker's mailbox for tasks from other threads. Used for rare events, not on the request path.
 
 use std::rc::Rc;
 
@@ -6,14 +6,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::worker::Worker;
 
-/// Something that a worker does between two turns.
+/// A task that runs on a worker between event-loop iterations.
 pub type Task = Box<dyn FnOnce(&Rc<Worker>) + Send>;
 
-/// The sending side of a worker's mailbox. Unbounded, yet its content is bounded: by `maxclients`, by the peers, and by the
-/// operations in flight; of repair a peer has one step or two under way.
+/// The sending side of a worker's mailbox. The channel is unbounded, but its contents are limited by
+/// `maxclients`, the number of peers and the operations in flight; each peer has only one or two anti-entropy
+/// steps outstanding.
 pub type Mailbox = UnboundedSender<Task>;
 
-/// A mailbox and the side that the worker reads.
+/// Creates a mailbox and its receiver.
 pub fn mailbox() -> (Mailbox, UnboundedReceiver<Task>) {
     unbounded_channel()
 }

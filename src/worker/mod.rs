@@ -1,9 +1,10 @@
-//! Workers: one thread each, with its own connections, its own coordinator and its own link to every peer.
+//! Workers: a thread-per-core design. Each worker has its own client connections, its own coordinator and its
+//! own link to every peer.
 //!
-//! A worker works in *turns*. Tasks that found their socket readable take requests and messages in and start them;
-//! when all that was ready has been taken, the turn ends: answers are delivered, the turn's rows are committed as one
-//! batch, and every link and client is written to once. So batches grow by themselves with the load, and nothing on
-//! the way of a request is locked or handed to another thread.
+//! In each event-loop iteration (a [`Turn`]), tasks with readable sockets parse requests and messages and
+//! start them. Once all ready input is consumed, the iteration ends: outcomes are delivered, the new rows are
+//! committed as one batch, and each link and client socket is written once. Batches therefore grow with the
+//! load, and the request path takes no locks and crosses no threads.
 
 pub mod clients;
 pub mod links;
@@ -44,40 +45,41 @@ use crate::worker::shell::Shell;
 pub use shell::tag_of;
 pub use start::start;
 
-/// How late the coordinator's deadlines may be kept, so that under load many are kept at once.
+/// Timer granularity. The coordinator's deadlines may fire this late, so that under load many are handled
+/// together.
 const TICK: Duration = Duration::from_millis(5);
 
-/// One worker. Lives on its thread; everybody there holds it by `Rc`.
+/// One worker. Confined to its thread, where tasks share it through `Rc`.
 pub struct Worker {
-    /// Its number. 0 has the control plane, and no clients.
+    /// The worker's index. Worker 0 runs the control plane and has no clients.
     pub index: usize,
     node: Arc<Node>,
     state: RefCell<State>,
     clients: Rc<dyn Clients>,
-    /// Tasks that wait until the links to peers have room.
+    /// Tasks held back by backpressure from the peer connections.
     line: Line,
-    /// Wakes the task that ends turns.
+    /// Wakes the task that ends event-loop iterations.
     turn: Notify,
     turn_is_due: Cell<bool>,
-    /// Wakes the task that lets time pass for the coordinator, if it sleeps beyond the next deadline.
+    /// Wakes the coordinator's timer task if it would sleep past the next deadline.
     ticker: Notify,
     ticks_at: Cell<MonoMicros>,
-    /// How long one of the last reads from the disk took.
+    /// Average duration of a disk read in the latest batch.
     read_took: Cell<Duration>,
-    /// Members to which it keeps a link.
+    /// Members for which this worker has a dial task.
     dialled: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
     is_told_to_end: Cell<bool>,
 }
 
-/// The outcome of an operation, once it has ended.
+/// A future that resolves to the outcome of an operation.
 pub struct Asked(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 
-/// Only a stopping worker drops the sending side of an [`Asked`].
+/// The outcome if the sender of an [`Asked`] is dropped, which happens only when the worker stops.
 const STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
 
 impl Asked {
-    /// The outcome of a write, with its receipt.
+    /// Waits for the outcome of a write, and its receipt.
     pub async fn with_receipt(self) -> (Outcome, Option<Receipt>) {
         self.0.await.unwrap_or((STOPPED, Some(Receipt::UNKNOWN)))
     }
@@ -96,7 +98,7 @@ struct State {
     shell: Shell,
 }
 
-/// What may be done in the course of a turn.
+/// The context of one step in an event-loop iteration.
 pub struct Turn<'a> {
     pub core: &'a mut Coordinator,
     pub shell: &'a mut Shell,
@@ -108,7 +110,7 @@ pub struct Turn<'a> {
 }
 
 impl Worker {
-    /// Worker `index` of `node`, which serves `clients`.
+    /// Creates worker `index` of `node`, which serves `clients`.
     pub fn new(index: usize, node: Arc<Node>, core: Coordinator, clients: Rc<dyn Clients>) -> Rc<Worker> {
         Rc::new(Worker {
             index,
@@ -127,23 +129,24 @@ impl Worker {
         })
     }
 
-    /// Its connections to clients.
+    /// The worker's client connections.
     pub fn clients(&self) -> Rc<dyn Clients> {
         Rc::clone(&self.clients)
     }
 
-    /// The control plane, if this worker has it.
+    /// The control plane, if it runs on this worker.
     pub fn control_plane(&self) -> Option<Rc<dyn ControlPlane>> {
         self.control_plane.get().cloned()
     }
 
-    /// This worker has the control plane from now on.
+    /// Installs the control plane on this worker.
     pub fn set_control_plane(&self, plane: Rc<dyn ControlPlane>) {
-        // It is set once.
+        // Called only once, so this cannot fail.
         let _ = self.control_plane.set(plane);
     }
 
-    /// Lets commands under way end, for a bounded time, and then this worker.
+    /// Requests a graceful shutdown: commands in progress get a bounded time to finish, and then the worker
+    /// exits.
     pub fn end(&self) {
         self.is_told_to_end.set(true);
     }
@@ -152,17 +155,17 @@ impl Worker {
         &self.node
     }
 
-    /// The settings at this moment.
+    /// The current settings.
     pub fn config(&self) -> arc_swap::Guard<Arc<Config>> {
         self.node.config.load()
     }
 
-    /// The time, by both clocks.
+    /// The current monotonic and wall-clock time.
     pub fn now(&self) -> Now {
         self.node.now()
     }
 
-    /// Runs one step of a turn, and sees to it that the turn will end.
+    /// Runs `work` as one step of the current event-loop iteration, and schedules the end of the iteration.
     pub fn step<R>(self: &Rc<Self>, work: impl FnOnce(&mut Turn<'_>) -> R) -> R {
         let result = self.within_turn(work);
         self.turn_due();
@@ -176,19 +179,19 @@ impl Worker {
         work(&mut Turn { core, shell, now: self.now(), worker: self, node: &self.node, config: &config })
     }
 
-    /// Sees to it that the turn ends soon: there is something to do then.
+    /// Schedules the end of the current event-loop iteration, because there is work to do then.
     pub fn turn_due(&self) {
         if !self.turn_is_due.replace(true) {
             self.turn.notify_one();
         }
     }
 
-    /// Asks the coordinator something that changes nothing.
+    /// Runs a read-only query on the coordinator.
     pub fn look<R>(&self, look: impl FnOnce(&Coordinator) -> R) -> R {
         look(&self.state.borrow().core)
     }
 
-    /// Starts an operation for a task, which awaits its outcome.
+    /// Starts an operation on behalf of a task, and returns a future of its outcome.
     pub fn ask(self: &Rc<Self>, start: impl FnOnce(&mut Coordinator, &mut Shell, Now, Tag)) -> Asked {
         let outcome = self.step(|turn| {
             let (tag, outcome) = turn.shell.task_tag();
@@ -203,13 +206,13 @@ impl Worker {
         self.state.borrow().shell.outboxes.is_connected(peer)
     }
 
-    /// How many operations this worker's coordinator has under way.
+    /// Number of operations in flight in this worker's coordinator.
     pub fn operations(&self) -> usize {
         self.state.borrow().core.in_flight()
     }
 
-    /// When time must next pass for the coordinator, as it is `now`: soon if somebody waits for room on the links, else when
-    /// something is due, and in any case now and then, so that it knows which peers have fallen silent.
+    /// The time of the coordinator's next tick: soon if requests are held back by backpressure, or else at
+    /// the next deadline. An idle coordinator also ticks periodically, to detect unresponsive peers.
     fn next_tick(&self, now: MonoMicros) -> MonoMicros {
         let due =
             if self.is_anybody_in_line() { Some(now) } else { self.state.borrow().core.next_deadline() };
@@ -217,7 +220,7 @@ impl Worker {
         due.map_or(idle, |due| due.clamp(now + TICK, idle))
     }
 
-    /// Sees to it that the next deadline is kept, give or take a tick.
+    /// Wakes the timer task if it would miss the next deadline by more than a tick.
     fn wake_ticker(&self) {
         if self.next_tick(self.now().mono) < self.ticks_at.get() {
             self.ticker.notify_one();

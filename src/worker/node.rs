@@ -1,4 +1,4 @@
-//! The node: what its workers share.
+//! The state that all workers of a node share.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::rc::Rc;
@@ -34,81 +34,85 @@ use crate::worker::waits::Waits;
 
 pub(crate) const META_TOPOLOGY: &str = "topology";
 
-/// Everything the workers of one node share. Built once at start.
+/// The state that all workers of a node share. Built once at startup.
 pub struct Node {
-    /// This node's id; also the second part of every version it stamps.
+    /// This node's ID, which is also the second part of every version that it assigns.
     pub id: NodeId,
-    /// Which start of this node the process is.
+    /// The node's incarnation history.
     pub identity: Identity,
-    /// Whose counter cells this process writes. Random, drawn at this start: whatever became of the disk, and of what
-    /// it had not synced, no earlier process has written under it, and an actor must never repeat a cell's row.
+    /// The actor ID under which this process writes counter cells. An actor must never repeat a row of a
+    /// cell, so the ID is random for each start: no earlier process has used it, even if the disk or unsynced
+    /// writes were lost.
     pub actor: u64,
-    /// See [`CoordinatorConfig::pusher`](gyre_cluster::coordinator::CoordinatorConfig).
+    /// The writer ID for list pushes. See
+    /// [`CoordinatorConfig::pusher`](gyre_cluster::coordinator::CoordinatorConfig).
     pub pusher: Arc<AtomicU64>,
-    /// The transactions that this node has not finished, those from before its start included.
+    /// This node's unfinished transactions, including those from before the last restart.
     pub transactions: Arc<TransactionTable>,
-    /// Random, drawn at this start: tells a node that dials itself from two nodes of one id.
+    /// A random ID of this process. Distinguishes a node that has dialed itself from two nodes with the same
+    /// node ID.
     pub instance: u128,
     /// The settings, replaced as a whole by CONFIG SET.
     pub config: ArcSwap<Config>,
-    /// What it proves itself with, and whom it trusts.
+    /// The TLS credentials.
     pub tls: Tls,
     pub store: Arc<Store>,
-    /// The hybrid logical clock, shared so that two workers never stamp the same version.
+    /// The hybrid logical clock, shared so that two workers never assign the same version.
     pub clock: Arc<HybridClock>,
-    /// Messages refused since their sender's clock was too far ahead.
+    /// Messages rejected because the sender's clock was too far ahead.
     pub clock_refusals: AtomicU64,
-    /// The rings of the current topology. Empty until the cluster has formed.
+    /// The rings of the current topology. Empty until the cluster has bootstrapped.
     pub rings: ArcSwap<Rings>,
-    /// The topology document; `None` until the cluster has formed. Changed by [`Node::install`] only.
+    /// The topology, or `None` until the cluster has bootstrapped. Changed only by [`Node::install`].
     pub topology: ArcSwap<Option<Topology>>,
-    /// How everything stands that goes on by itself; shown by the control plane.
+    /// The status of background activities, published by the control plane.
     pub control: ArcSwap<Status>,
-    /// Which peers are connected, with their queues.
+    /// Peer connectivity and queue statistics.
     pub peers: PeerTable,
-    /// How many clients are connected. Gossip tells.
+    /// Number of connected clients, which is published by gossip.
     pub clients: AtomicUsize,
-    /// Whether it has been read, since the node started, who may do what.
+    /// Whether the ACL users have been loaded since startup.
     pub has_users: AtomicBool,
     /// Whether the ACL users deny anything to a client without credentials. True while they are unknown.
     pub restricts_anonymous: AtomicBool,
-    /// Held by each connection whose client keeps copies of what it reads.
+    /// Cloned by each connection that uses client-side caching, so that the reference count tracks them.
     pub trackers: Arc<()>,
-    /// Per-key serialisation of read-modify-writes.
+    /// Per-key locks for read-modify-writes.
     pub locks: KeyLocks,
-    /// Who waits for a key to get something.
+    /// Clients blocked on keys.
     pub waits: Waits,
-    /// Held by whoever stores a long row: one after the other.
+    /// Serializes the writes of large rows.
     pub long_rows: tokio::sync::Mutex<()>,
-    /// What the coordinator of each worker has counted, as of its last turn.
+    /// Each worker's coordinator statistics, as of its last event-loop iteration.
     pub statistics: Vec<Mutex<Statistics>>,
-    /// One for each worker, first that with the control plane.
+    /// One mailbox per worker. Index 0 is the control plane's worker.
     pub mailboxes: Vec<Mailbox>,
-    /// When the node started, wall clock.
+    /// Wall-clock time of startup.
     pub started_at: UnixMillis,
-    /// The same, monotonic.
+    /// Monotonic time of startup.
     started: Instant,
     /// 40 hex digits that change with every start (INFO `run_id`).
     pub run_id: String,
-    /// Set on SIGTERM: no new connections, then stop.
+    /// Set on SIGTERM: the node accepts no new connections, and then stops.
     pub stopping: AtomicBool,
-    /// `max-data` is reached, and no key may go. Clients of this node add nothing then; rows of peers come all the same, deletions among them.
+    /// Set while `max-data` is reached and no key can be evicted. This node then rejects client writes that
+    /// add data, but still accepts rows from peers, including tombstones.
     pub is_overweight: AtomicBool,
-    /// Why the process ends by itself, for an operator to mend.
+    /// The fatal error that is stopping the process, for the operator to fix.
     pub given_up: OnceLock<String>,
-    /// The process is to end, and a new one to begin empty ([`crate::control::rejoin`]).
+    /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
     pub rejoining: AtomicBool,
-    /// What is known of the store beyond it.
+    /// The store state that was last announced.
     pub store_announced: Announced,
-    /// Serialises changes of the topology document.
+    /// Serializes topology changes.
     installing: Mutex<()>,
 }
 
 impl Node {
-    /// The node that `store` belongs to, under `config`, with one mailbox for each worker.
+    /// Creates the node that owns `store`, with one mailbox per worker.
     ///
     /// # Errors
-    /// [`StartError`] if what the store keeps contradicts the settings, or cannot be read or written.
+    /// [`StartError`] if the stored metadata contradicts the settings, or cannot be read or written.
     pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, StartError> {
         let tls = Tls::new(&config)?;
         let identity = Identity::begin(&store, config.node_id)?;
@@ -119,13 +123,14 @@ impl Node {
             return Err(StartError::Identity { what: what.into() });
         }
         if let Some(topology) = &topology {
-            // A crash may have come between the document and its horizons; who rejoins empty has the document alone.
+            // A crash may have occurred between storing the topology and its flush versions, and a node that
+            // rejoins empty has only the topology.
             store.set_horizons(&topology.horizons_by_database())?;
         }
         let clock = HybridClock::new(config.max_clock_drift_ms);
         clock.set_settled(false);
         clock.raise_to(store.clock_mark());
-        // Until clocks are compared the time is the wall clock.
+        // Use the local wall clock until it has been compared with the peers' clocks.
         let (started, started_at_us) = (Instant::now(), wall_us());
         clock.set_offset(i64::try_from(started_at_us).unwrap_or(i64::MAX));
         let started_at = clock.at(MonoMicros(0)).wall;
@@ -181,72 +186,72 @@ impl Node {
         })
     }
 
-    /// Whether any client keeps copies of what it reads.
+    /// Whether any client uses client-side caching.
     pub fn are_keys_tracked(&self) -> bool {
         Arc::strong_count(&self.trackers) > 1
     }
 
-    /// The ring in force.
+    /// The current ring.
     pub fn ring(&self) -> Arc<Ring> {
         Arc::clone(&self.rings.load().present)
     }
 
-    /// Since which epoch requests have asked whom they ask now; 0 before the cluster has formed.
+    /// The epoch in which request routing last changed; 0 before the cluster has bootstrapped.
     pub fn routed_since(&self) -> u64 {
         (**self.topology.load()).as_ref().map_or(0, |topology| topology.plan.routed_since)
     }
 
-    /// How long ago the node started.
+    /// Time since startup.
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// The monotonic clock, and the time that the node goes by.
+    /// The monotonic time and the corrected wall-clock time.
     pub fn now(&self) -> Now {
         self.clock.at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))
     }
 
-    /// Which start of this node the process is: greater with each. It rises within one when the cluster turns out to have
-    /// known a later one, before the disk was lost or while another copy of it was in use.
+    /// The incarnation of this process, which increases at every start. It also increases at runtime if the
+    /// cluster knows a later one, from before a disk loss or from another copy of the data directory.
     pub fn incarnation(&self) -> u64 {
         self.identity.incarnation()
     }
 
-    /// Goes on as a later start than `incarnation`, which another process was since the data directory was copied, and tells
-    /// the others. May wait for the disk.
+    /// Moves to an incarnation above `incarnation`, which another process used after the data directory was
+    /// copied, and publishes that in the topology. May block on disk I/O.
     pub fn succeed(&self, incarnation: u64) -> Result<(), StorageError> {
         self.identity.succeed(&self.store, incarnation, &self.ring())?;
         self.install(|present| {
             let mut topology = present?.clone();
-            // It was a member when it joined, and its entry is within bounds.
-            // What it had promised since the copy was made it has forgotten.
+            // The entry was valid when the node joined, so renewing it cannot exceed the bounds. It gets a
+            // new disk ID because the node has lost the Paxos promises made since the copy.
             let member = Member { disk: self.incarnation(), ..self.member() };
             topology.renew(&member).ok()?.any().then_some(topology)
         })
         .map(|_| ())
     }
 
-    /// Ends the process, in order: it must not go on, and only an operator can help.
+    /// Shuts the process down gracefully after a fatal error that needs an operator.
     pub fn give_up(&self, reason: &str) {
         if self.given_up.set(reason.to_string()).is_ok() {
             tracing::error!(reason, "stopping");
         }
-        // SIGTERM is handled for as long as the process lives; raising it cannot fail.
+        // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
         let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
     }
 
-    /// Whether what `member` holds as `incarnation` has lapsed: it was away for too long, and has not come back empty.
+    /// Whether `member` at `incarnation` is expired: it was down for too long and has not yet rejoined empty.
     pub fn has_lapsed(&self, member: NodeId, incarnation: u64) -> bool {
         let topology = self.topology.load();
         (**topology).as_ref().is_some_and(|topology| topology.has_lapsed(member, incarnation))
     }
 
-    /// Whether nobody waits for `member` now, since nothing moves on some worker's link to it.
+    /// Whether requests currently skip `member` because some worker's link to it is stalled.
     pub fn is_silent(&self, member: NodeId) -> bool {
         self.statistics.iter().any(|worker| worker.lock().silent.contains(&member))
     }
 
-    /// Whether `member` takes no values since its disk is full.
+    /// Whether `member` rejects writes of values because its disk is full.
     pub fn is_full(&self, member: NodeId) -> bool {
         if member == self.id {
             self.store.is_full()
@@ -255,7 +260,7 @@ impl Node {
         }
     }
 
-    /// Whether `member` does not answer for some of what it keeps, before it has compared that with other replicas.
+    /// Whether `member` has slots for which it serves no replica reads until anti-entropy has completed.
     pub fn is_incomplete(&self, member: NodeId) -> bool {
         if member == self.id {
             return self.store.damage().incomplete_slots > 0;
@@ -263,27 +268,27 @@ impl Node {
         self.says(member, |about| about.is_incomplete)
     }
 
-    /// Whether gossip has something from `peer` of which `is_so` holds.
+    /// Whether there is gossip state from `peer` that satisfies `is_so`.
     fn says(&self, peer: NodeId, is_so: impl Fn(&About) -> bool) -> bool {
         self.control.load().peer(peer).and_then(|view| view.about.as_ref()).is_some_and(is_so)
     }
 
-    /// Whether this node has left the cluster for good.
+    /// Whether this node has permanently left the cluster.
     pub fn has_left(&self) -> bool {
         let topology = self.topology.load();
         (**topology).as_ref().is_some_and(|topology| topology.state(self.id) == Some(MemberState::Left))
     }
 
-    /// Whether the others have gone on without what this node holds: it must come back empty.
+    /// Whether this node is an expired member, and so must rejoin empty.
     pub fn has_lapsed_itself(&self) -> bool {
         self.has_lapsed(self.id, self.incarnation())
     }
 
-    /// What this node says of itself in the topology document.
+    /// This node's own entry for the topology.
     pub fn member(&self) -> Member {
         let config = self.config.load();
         let host = |announced: &Option<String>, bound| announced.clone().unwrap_or_else(|| host_of(bound));
-        // Clients from elsewhere would be turned away: let those on this machine find the address they may use.
+        // Protected mode would reject remote clients, so advertise an address that local clients can use.
         let is_local = config.protected_mode && config.requirepass.is_empty();
         let client_bind = if is_local { config.bind.inner() } else { config.bind.outer() };
         let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.outer());
@@ -307,22 +312,23 @@ impl Node {
         }
     }
 
-    /// [`Node::statistics`] by worker.
+    /// A copy of [`Node::statistics`], one entry per worker.
     pub fn coordinators(&self) -> Vec<Statistics> {
         self.statistics.iter().map(|worker| worker.lock().clone()).collect()
     }
 
-    /// Whether the cluster has formed and this node knows it.
+    /// Whether this node belongs to a bootstrapped cluster.
     pub fn has_formed(&self) -> bool {
         self.topology.load().is_some()
     }
 
-    /// Puts a changed topology document into force: on disk first, then for every worker.
+    /// Installs a new topology: persists it, then publishes it to every worker. Returns whether anything
+    /// changed.
     ///
-    /// `change` is given the present document and answers the new one, or `None` to leave it.
+    /// `change` receives the current topology and returns the new one, or `None` to keep it.
     ///
     /// # Errors
-    /// [`StorageError`] if it cannot be stored; nothing is changed then.
+    /// [`StorageError`] if the topology cannot be stored. It is then not published.
     pub fn install(
         &self,
         change: impl FnOnce(Option<&Topology>) -> Option<Topology>,
@@ -331,14 +337,16 @@ impl Node {
         let present = self.topology.load_full();
         let Some(topology) = change((*present).as_ref()) else { return Ok(false) };
         let rings = match &*present {
-            // A flush or a restart changes no ring, and to build one takes long in a large cluster.
+            // Reuse the rings if the plan is unchanged, as after FLUSHDB or a restart: building them is slow
+            // in a large cluster.
             Some(present) if present.plan == topology.plan => self.rings.load_full(),
             _ => Arc::new(topology.plan.rings()),
         };
         if let Some(present) = &*present
             && present.plan.era() != topology.plan.era()
         {
-            // Nobody could copy anything first: what is new here others answer for until it was compared.
+            // A forced recovery skips streaming, so the newly owned slots serve no replica reads until
+            // anti-entropy has completed.
             let mut fresh = identity::shared(&rings.keepers, self.id);
             fresh.subtract(&identity::shared(&self.rings.load().present, self.id));
             self.store.distrust(&fresh)?;
@@ -351,7 +359,7 @@ impl Node {
         Ok(true)
     }
 
-    /// Merges a peer's topology document into this node's.
+    /// Merges a peer's topology into this node's.
     pub fn merge_topology(&self, from: NodeId, bytes: &[u8]) {
         let theirs = match Topology::decode(bytes) {
             Ok(theirs) => theirs,
@@ -376,24 +384,24 @@ impl Node {
         }
     }
 
-    /// How many workers serve clients.
+    /// Number of workers that serve clients.
     pub fn client_workers(&self) -> u16 {
         u16::try_from(self.mailboxes.len()).unwrap_or(u16::MAX).saturating_sub(1)
     }
 
-    /// Has a worker do `task`, unless it has ended since the node is stopping.
+    /// Runs `task` on worker `index`. Drops it if the worker has already exited during shutdown.
     pub fn on_worker(&self, index: usize, task: impl FnOnce(&Rc<Worker>) + Send + 'static) {
         if let Some(mailbox) = self.mailboxes.get(index) {
             let _ = mailbox.send(Box::new(task));
         }
     }
 
-    /// The same for all of them.
+    /// Runs `task` on every worker.
     pub fn on_every_worker(&self, task: impl Fn(&Rc<Worker>) + Clone + Send + 'static) {
         (0..self.mailboxes.len()).for_each(|index| self.on_worker(index, task.clone()));
     }
 
-    /// Has `task` done with the control plane.
+    /// Runs `task` on the control plane.
     pub fn on_control_plane(&self, task: impl FnOnce(Rc<dyn ControlPlane>) + Send + 'static) {
         self.on_worker(0, move |worker| {
             if let Some(plane) = worker.control_plane() {
@@ -402,13 +410,13 @@ impl Node {
         });
     }
 
-    /// Gives the control plane an input.
+    /// Sends an input to the control plane.
     pub fn tell_control(&self, input: Input) {
         self.on_control_plane(|plane| plane.take(input));
     }
 
-    /// Makes the deletion horizon of `databases` at least `version`: durably, and in the topology document, which
-    /// brings it to nodes that are down now.
+    /// Raises the flush version of `databases` to at least `version`. It is persisted, and recorded in the
+    /// topology so that it also reaches nodes that are currently down.
     pub fn raise_horizons(&self, databases: Databases, version: Version) -> Result<(), StorageError> {
         self.install(|present| {
             let mut topology = present?.clone();
@@ -425,7 +433,7 @@ pub fn wall_us() -> u64 {
     u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The address others are told to dial when none is announced: the one bound, or this machine's if that is "any".
+/// The default advertised host: the bind address, or this machine's own address if that is a wildcard.
 fn host_of(bind: IpAddr) -> String {
     if !bind.is_unspecified() {
         return bind.to_string();

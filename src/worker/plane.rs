@@ -1,4 +1,4 @@
-//! The control plane, as the worker sees it that has its links.
+//! The interface through which worker 0 drives the control plane.
 
 use std::rc::Rc;
 
@@ -9,20 +9,21 @@ use gyre_cluster::node::NodeId;
 
 use crate::worker::links::Target;
 
-/// Whatever goes on by itself in a node. It is told things between turns.
+/// A node's background activities. Its methods are called between event-loop iterations.
 pub trait ControlPlane {
-    /// Something has happened.
+    /// Handles an input event.
     fn take(self: Rc<Self>, input: Input);
 
-    /// There is a link to `peer`, dialled as `target`.
+    /// Reports a new outbound link to `peer`, dialed as `target`.
     fn linked(self: Rc<Self>, peer: &Peer, target: &Target);
 
-    /// The link to `peer` that was dialled as `target` is gone. `is_lost`: no other has taken its place.
+    /// Reports that the link to `peer`, dialed as `target`, has closed. `is_lost` means that no other link
+    /// has replaced it.
     fn unlinked(self: Rc<Self>, peer: NodeId, target: &Target, is_lost: bool);
 
-    /// A message for it has come by `link`, encoded.
+    /// Handles an encoded control plane message that arrived on `link`.
     fn receive(self: Rc<Self>, from: NodeId, link: LinkId, message: &[u8]);
 
-    /// The topology document has changed.
+    /// Reports a topology change.
     fn topology_changed(self: Rc<Self>);
 }

@@ -1,5 +1,5 @@
-//! Backpressure: no more is begun than can leave by the links to peers. What waits is served in the order in which it came,
-//! as soon as they have room again; a client feels it as a server that reads slowly.
+//! Backpressure: new requests start only while the send queues to peers have capacity. Waiting requests
+//! resume in FIFO order. To a client, this looks like a server that reads slowly.
 
 use std::cell::Cell;
 
@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 use crate::worker::Worker;
 use crate::worker::shell::link_to_fill;
 
-/// Requests of so many bytes wait while much is queued for a peer; shorter ones pass them, and wait only when it is
-/// they who have filled the queue.
+/// Requests of at least this size wait while a peer's queue is long. Smaller ones overtake them, and wait
+/// only if small requests themselves have filled the queue.
 pub const LONG_REQUEST_BYTES: usize = 16 << 10;
 
-/// Tasks that wait until the links have room.
+/// Tasks that wait for send queue capacity.
 #[derive(Debug, Default)]
 pub struct Line {
     tasks: Cell<usize>,
@@ -21,45 +21,45 @@ pub struct Line {
 }
 
 impl Worker {
-    /// Waits until an operand of `bytes` may be sent to peers.
+    /// Waits until a value of `bytes` bytes may be sent to peers.
     pub async fn room_for(&self, bytes: usize) {
         while bytes >= LONG_REQUEST_BYTES && !self.has_room() {
             self.wait_in_line().await;
         }
     }
 
-    /// Waits until the record that is read for `ticket` can leave, if it is for a peer.
+    /// If `ticket` is a peer's read, waits until the reply path has capacity for the record.
     pub async fn room_back(&self, ticket: Ticket) {
         while !self.has_room_back(ticket) {
             self.wait_in_line().await;
         }
     }
 
-    /// Whether the record that is read for `ticket` can leave now.
+    /// Whether the record read for `ticket` can be sent now.
     pub fn has_room_back(&self, ticket: Ticket) -> bool {
         link_to_fill(ticket).is_none_or(|link| self.state.borrow().shell.outboxes.has_room_back(link))
     }
 
-    /// Waits until it is worth another look whether there is room.
+    /// Waits until queue capacity is worth checking again.
     async fn wait_in_line(&self) {
         self.line.tasks.set(self.line.tasks.get() + 1);
-        // Without a turn that ends nobody else does.
+        // Otherwise only the end of an event-loop iteration would wake the timer.
         self.wake_ticker();
         self.line.moves.notified().await;
         self.line.tasks.set(self.line.tasks.get() - 1);
     }
 
-    /// Whether anybody, a task or a client, waits until the links have room.
+    /// Whether any task or client is waiting for send queue capacity.
     pub fn is_anybody_in_line(&self) -> bool {
         self.line.tasks.get() > 0 || self.clients.are_in_line()
     }
 
-    /// Lets those go on who wait for room, if there is some.
+    /// Resumes the waiting tasks and clients, if the send queues have capacity.
     pub fn move_line(&self) {
         if !self.is_anybody_in_line() {
             return;
         }
-        // These look for themselves.
+        // Tasks recheck the capacity themselves.
         self.line.moves.notify_waiters();
         if self.has_room() {
             self.clients.leave_line();

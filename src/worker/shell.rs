@@ -1,7 +1,8 @@
-//! The coordinator's surroundings in the server: this turn's batch, the links' outboxes, the answers to deliver.
+//! The coordinator's I/O shell in the server: the current write batch, the peer send queues, and the outcomes
+//! to deliver.
 //!
-//! Nothing here waits. What a coordinator asks for is noted or appended; the worker carries it out at the end of its
-//! turn ([`super::Worker::end_turn`]).
+//! Nothing here blocks. The coordinator's effects are buffered, and the worker executes them at the end of
+//! the event-loop iteration ([`super::Worker::end_turn`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,15 +26,15 @@ use crate::worker::locks::Waiter;
 use crate::worker::long::{LONG_BYTES, LongRow};
 use crate::worker::node::Node;
 
-/// Tags with this bit set are answers to tasks; the others are commands of sessions.
+/// Tags with this bit set belong to tasks; all others identify commands of sessions.
 const TASK: u64 = 1 << 63;
 
-/// The tag of command `sequence` of the session at place `index`.
+/// The tag of command `sequence` of the session with connection index `index`.
 pub fn tag_of(index: u32, sequence: u32) -> Tag {
     Tag(u64::from(index) << 32 | u64::from(sequence))
 }
 
-/// The session's place and the command's sequence number of [`tag_of`]; `None` if `tag` is a task's.
+/// The inverse of [`tag_of`]: the connection index and sequence number. `None` if `tag` belongs to a task.
 pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
     if tag.0 & TASK != 0 {
         return None;
@@ -42,20 +43,21 @@ pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
     Some((index, u32::try_from(tag.0 & u64::from(u32::MAX)).unwrap_or(u32::MAX)))
 }
 
-/// So many read-modify-writes make a turn full. Each takes two hops, to its primary and from there to the other replicas,
-/// and the nodes take their turns one after the other if each takes all there is: smaller turns overlap.
+/// Number of read-modify-writes after which an event-loop iteration ends early. Each takes two hops: to the
+/// primary, then to the other replicas. With unbounded iterations the nodes would work in lockstep; shorter
+/// ones let the hops overlap.
 const MODIFIES_MAX: usize = 32;
-/// The log shows so much of a key.
+/// Maximum number of bytes of a key that appear in the log.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
-/// And no more than one line in this time of what clients can cause at will, by each worker.
+/// Minimum interval, per worker, between log lines that a client can trigger at will.
 const LINE_EVERY: Duration = Duration::from_secs(1);
 
-/// Lets one line through now and then.
+/// A rate limiter for log lines.
 #[derive(Debug, Default)]
 pub struct Pace(Option<Instant>);
 
 impl Pace {
-    /// Whether a line may be written now.
+    /// Whether a line may be logged now.
     pub fn may_pass(&mut self) -> bool {
         let now = Instant::now();
         let is_due = self.0.is_none_or(|last| now.duration_since(last) >= LINE_EVERY);
@@ -66,35 +68,35 @@ impl Pace {
     }
 }
 
-/// What became of a read here, as far as is known at once.
+/// The immediate result of a local read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// Nothing was read here.
+    /// There was no local read.
     Nothing,
-    /// A record of so many bytes.
+    /// A record of this many bytes was found in memory.
     Bytes(usize),
-    /// It must touch the disk, or is long.
+    /// The read is deferred, because it needs disk I/O or is large.
     OnDisk,
 }
 
-/// A read that must touch the disk.
+/// A read that needs disk I/O.
 pub struct DiskRead {
-    /// What the coordinator calls it.
+    /// The coordinator's handle for the read.
     pub ticket: Ticket,
     pub key: KeyBuf,
 }
 
-/// Something in this turn's batch.
+/// An entry of the current write batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Applying {
-    /// What the coordinator calls it.
+    /// The coordinator's handle for the write.
     pub ticket: Ticket,
-    /// Of a string or a deletion the hash of its key, and its clock.
+    /// For a string or a tombstone: the key's hash and the row's timestamp.
     pub string: Option<(u64, Hlc)>,
 }
 
 impl Applying {
-    /// What is neither a row nor waited for.
+    /// An entry that is not a row, and that no operation waits for.
     const REST: Applying = Applying { ticket: Ticket::Nobody, string: None };
 
     fn row(ticket: Ticket, row: &Row<'_>) -> Applying {
@@ -103,42 +105,42 @@ impl Applying {
     }
 }
 
-/// See the module's documentation.
+/// The buffered effects of one worker's coordinator. See the module documentation.
 pub struct Shell {
     worker: usize,
     node: Arc<Node>,
-    /// The rows of this turn.
+    /// The rows of this event-loop iteration.
     pub batch: Batch,
-    /// What each of them, and of its hints, was for.
+    /// One entry for each row and hint in the batch, identifying the operation to notify.
     pub applying: Vec<Applying>,
-    /// Outcomes to deliver to sessions, each with the session's place and the command's sequence number.
+    /// Outcomes to deliver to sessions, each with its connection index and command sequence number.
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
-    /// Operations of this worker that have got the lock they waited for.
+    /// Operations of this worker that have been granted the lock that they waited for.
     pub locked: Vec<(OpId, u64)>,
-    /// How many read-modify-writes this turn has begun, here or by sending them to their primaries.
+    /// Number of read-modify-writes that this iteration has started locally or forwarded to their primaries.
     modifies: usize,
-    /// What became of the last read here.
+    /// The result of the latest local read.
     pub found: Found,
-    /// Reads that the memory could not answer.
+    /// Reads that could not be served from memory.
     pub disk_reads: Vec<DiskRead>,
-    /// Pages of this node's own keys to be read.
+    /// Pending scans of local keys.
     pub scans: Vec<(Ticket, ScanRange)>,
-    /// Slots of which this node's own keys are to be counted.
+    /// Slots whose local keys are to be counted.
     pub counts: Vec<(Ticket, SlotSet)>,
-    /// Rows with long strings, to be stored.
+    /// Large rows to store.
     pub long_rows: Vec<LongRow>,
-    /// Long entries of the transaction log, each in a batch of its own.
+    /// Large transaction log entries, each in its own batch.
     pub long_log_entries: Vec<(Ticket, Batch)>,
-    /// Deletion horizons to make durable.
+    /// Flush versions to persist.
     pub horizons: Vec<(Ticket, Databases, Version)>,
-    /// What is to be sent to peers.
+    /// The send queues to peers.
     pub outboxes: Outboxes,
     tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
     crowd_lines: Pace,
 }
 
 impl Shell {
-    /// The surroundings of worker `worker`'s coordinator.
+    /// Creates the shell for the coordinator of worker `worker`.
     pub fn new(worker: usize, node: Arc<Node>) -> Shell {
         Shell {
             worker,
@@ -161,30 +163,30 @@ impl Shell {
         }
     }
 
-    /// A tag for a task, and where its outcome will arrive.
+    /// Allocates a tag for a task, and returns it with the receiver of its outcome.
     pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<(Outcome, Option<Receipt>)>) {
         let (sender, receiver) = oneshot::channel();
         (Tag(TASK | self.tasks.insert(sender) as u64), receiver)
     }
 
-    /// Whether the turn has begun so many read-modify-writes that their next hop should not wait for more.
+    /// Whether this iteration has started enough read-modify-writes that their next hop should be sent now.
     pub fn is_full(&self) -> bool {
         self.modifies >= MODIFIES_MAX && self.outboxes.is_any_connected()
     }
 
-    /// Sends what peers are to be told, and a new turn begins.
+    /// Flushes the peer send queues, and resets the state for the next iteration.
     pub fn flush(&mut self) {
         self.outboxes.flush();
         self.modifies = 0;
     }
 
-    /// Whether anything is left to do before the turn may end.
+    /// Whether no work remains before the iteration may end.
     pub fn is_idle(&self) -> bool {
         self.finished.is_empty() && self.locked.is_empty() && self.applying.is_empty()
     }
 }
 
-/// A string that a read-modify-write has made.
+/// A string produced by a read-modify-write.
 struct Lent(Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for Lent {
@@ -193,7 +195,7 @@ impl AsRef<[u8]> for Lent {
     }
 }
 
-/// By which link a record that is read for `ticket` is asked for by a peer, if it is.
+/// The link on which a peer requested the full record for `ticket`, if it is such a read.
 pub fn link_to_fill(ticket: Ticket) -> Option<LinkId> {
     match ticket {
         Ticket::Peer { link, answer: PeerAnswer::Found, .. } => Some(link),
@@ -201,7 +203,7 @@ pub fn link_to_fill(ticket: Ticket) -> Option<LinkId> {
     }
 }
 
-/// Whether what is read for `ticket` is wanted for its versions alone.
+/// Whether the read for `ticket` needs only versions, not values.
 pub fn wants_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
@@ -266,7 +268,7 @@ impl coordinator::Shell for Shell {
             return;
         }
         self.node.store.hint(&mut self.batch, target.0, key, missed);
-        // Without a row of its own it must be committed, too.
+        // The batch must be committed even if it has only this hint.
         self.applying.push(Applying::REST);
     }
 
@@ -307,7 +309,7 @@ impl coordinator::Shell for Shell {
                 self.found = Found::Bytes(record.assembled_bytes());
                 Some(record)
             }
-            // A failing store is reported by the blocking read, which asks it again.
+            // On a store error, the blocking read retries and reports it.
             _ => {
                 self.found = Found::OnDisk;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
@@ -357,7 +359,8 @@ impl coordinator::Shell for Shell {
         if let Some(command) = session_of(tag) {
             return self.finished.push((command, outcome, receipt));
         }
-        // A task hears at once: what memory has answered it goes on with, and waits for no turn to end. One that is gone needs nothing.
+        // A task gets its outcome immediately, so that a read served from memory does not wait for the
+        // iteration to end. If the task is gone, the outcome is dropped.
         if let Some(task) = self.tasks.try_remove(usize::try_from(tag.0 & !TASK).unwrap_or(usize::MAX)) {
             drop(task.send((outcome, receipt)));
         }
@@ -367,7 +370,7 @@ impl coordinator::Shell for Shell {
         if !self.crowd_lines.may_pass() {
             return;
         }
-        // Keys are the user's data, and may be long.
+        // Truncate the key: it is user data, and may be long.
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
         match crowd {
             Crowd::Many { siblings } => {

@@ -1,4 +1,4 @@
-//! A worker's thread: its runtime, its mailbox, its tasks.
+//! A worker's thread: its runtime, mailbox loop and background tasks.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,16 +14,18 @@ use crate::worker::mailbox::Task;
 use crate::worker::node::Node;
 use crate::worker::{TICK, Worker, links};
 
-/// How often connections are looked through for overdue ones.
+/// Interval at which client connections are checked for timeouts.
 const OVERDUE_CHECK: Duration = Duration::from_secs(1);
-/// Threads of a worker that may wait for the disk.
+/// Maximum number of blocking disk I/O threads per worker.
 pub(super) const DISK_THREADS_MAX: usize = 16;
-/// How much the threads on which the control plane has its store looked after give way to those that serve clients.
+/// Nice value of the control plane's disk threads, so that background maintenance yields to threads that
+/// serve clients.
 const UPKEEP_NICENESS: i32 = 5;
-/// How long commands under way may take to end once the node stops.
+/// How long commands in progress may take to finish during shutdown.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// Runs worker `index` of `node` on this thread, for `clients`, until it is told to end. `begin` begins whatever else it does.
+/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `begin` starts any
+/// additional tasks.
 pub fn start(
     index: usize,
     node: Arc<Node>,
@@ -43,7 +45,7 @@ pub fn start(
     Ok(())
 }
 
-/// Lets other threads have the processor before this one. Elsewhere than on Linux that would be the whole process.
+/// Lowers this thread's scheduling priority. Linux only: elsewhere the call would affect the whole process.
 fn give_way() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::setpriority_process(None, UPKEEP_NICENESS) {
@@ -73,7 +75,7 @@ async fn run(
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().requests));
     core.begin_at(node.routed_since());
-    // The first worker has the control plane, and no links for requests.
+    // Worker 0 runs the control plane and has no links for requests, so worker 1 recovers transactions.
     if index == 1 {
         core.recover_transactions(node.now());
     }
@@ -89,7 +91,8 @@ async fn run(
     {
         task(&worker);
     }
-    // What other workers hand on is awaited yet: the lock of a key, for one.
+    // Keep draining the mailbox during shutdown: operations may still wait for other workers, for example for
+    // a key lock.
     spawn_local({
         let worker = Rc::clone(&worker);
         async move {
@@ -101,13 +104,14 @@ async fn run(
     stop(&worker).await;
 }
 
-/// Lets time pass for the coordinator when something is due, and now and then. Sleeps in between: a tick ends a turn.
+/// The coordinator's timer loop: ticks at each deadline, and periodically when idle. Sleeps in between,
+/// because every tick costs an event-loop iteration.
 async fn tick(worker: Rc<Worker>) {
     loop {
         let now = worker.now().mono;
         let at = worker.next_tick(now);
         worker.ticks_at.set(at);
-        // Woken up, it looks again when to tick.
+        // If woken early, recompute the next deadline.
         if tokio::time::timeout(at.since(now), worker.ticker.notified()).await.is_err() {
             worker.move_line();
             worker.step(|turn| {
@@ -125,14 +129,14 @@ async fn close_overdue(worker: Rc<Worker>) {
     }
 }
 
-/// Lets the commands under way end, for a bounded time, and closes everything.
+/// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
     worker.clients.end();
-    // Those of clients, and those that peers have forwarded here, which their clients wait for.
+    // Includes operations forwarded by peers, whose clients are waiting too.
     let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
     let ended = async {
         loop {
-            // One more turn sends the last replies.
+            // One more event-loop iteration sends the last replies.
             worker.step(|_| ());
             tokio::task::yield_now().await;
             if !is_busy() {
@@ -150,7 +154,7 @@ async fn stop(worker: &Rc<Worker>) {
 }
 
 impl Worker {
-    /// The topology document has changed.
+    /// Applies a topology change to this worker.
     pub(super) fn topology_changed(self: &Rc<Self>) {
         self.step(|turn| {
             let ring = Arc::clone(&turn.node.rings.load().requests);

@@ -1,5 +1,5 @@
-//! Keeping the store: once a second it is synced and tended. And what becomes of it: that it has failed, that its disk is full
-//! or has room again is told once, to the workers, to peers and in the log.
+//! Store maintenance: syncs the store and checks disk space once per second. Changes of the store's state
+//! (failed, full, writable again) are announced once to the workers, to peers and in the log.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::thread;
@@ -11,26 +11,26 @@ use gyre_storage::{DiskStats, FsyncPolicy, StorageError};
 
 use crate::worker::node::Node;
 
-/// How often the write-ahead log is synced under `appendfsync everysec`, and the disk looked at.
+/// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// What was told of the store.
+/// The store state that was last announced.
 #[derive(Default)]
 pub struct Announced {
     /// A [`StoreState`].
     state: AtomicU8,
-    /// The disk will soon be full.
+    /// Whether disk space is low.
     is_low: AtomicBool,
 }
 
-/// Keeps the store of `node` until it is to `stop`.
+/// Runs the maintenance loop of `node`'s store until `stop` is set.
 pub fn run(node: &Node, stop: &AtomicBool) {
     while !stop.load(Ordering::Acquire) {
         thread::park_timeout(EVERY);
         let config = node.config.load();
         node.store.maintain(config.disk_reserve as u64);
         if config.appendfsync == FsyncPolicy::EverySecond {
-            // What a failure means is told below.
+            // A failure changes the store's state, which is announced below.
             let _ = node.store.sync();
         }
         look(node);
@@ -45,7 +45,7 @@ pub fn run(node: &Node, stop: &AtomicBool) {
     }
 }
 
-/// Sees to it that everybody knows how it is with the store. Cheap if they do.
+/// Announces the store's state if it has changed. Cheap otherwise.
 pub fn look(node: &Node) {
     let state = StoreState::of(&node.store);
     let told = &node.store_announced.state;
@@ -66,7 +66,7 @@ pub fn look(node: &Node) {
     node.tell_control(Input::Tick);
 }
 
-/// What an operator should know of the room on the disk.
+/// A warning for the operator if the disk is full or nearly full.
 pub fn warning(node: &Node) -> Option<String> {
     let disk = node.store.disk();
     let DiskStats { free, reserve, is_full, .. } = disk;
@@ -79,8 +79,8 @@ pub fn warning(node: &Node) -> Option<String> {
     Some(format!("{what} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
 }
 
-/// Logs what could not be done with the store. That it has failed or is full was said once; what fails for that is no news. For
-/// what is [incomplete](StorageError::Incomplete) others answer.
+/// Logs a failed store operation. Uses debug level if the store is known to be failed or full, which was
+/// already logged, or if the slot is [incomplete](StorageError::Incomplete), which other replicas cover.
 pub fn log(error: &StorageError, what: &str) {
     match error {
         StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {

@@ -1,4 +1,4 @@
-//! The end of a turn: deliver, commit, flush.
+//! The end of an event-loop iteration: deliver outcomes, commit the batch, flush the sockets.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,31 +13,33 @@ use crate::worker::shell::{Applying, DiskRead, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Turn, Worker, long, storekeeping};
 
-/// How often a turn delivers and commits before it flushes, while answers make new requests go on.
+/// Maximum number of deliver-and-commit rounds before a flush. Each round's outcomes may unblock further
+/// requests.
 const ROUNDS_MAX: usize = 64;
-/// One thread is given as many reads as take so long.
+/// Target duration of the batch of disk reads given to one thread.
 const READS_TOGETHER_FOR: Duration = Duration::from_micros(300);
 
 impl Worker {
-    /// Ends turns for ever.
+    /// The task that ends each event-loop iteration. Never returns.
     pub(super) async fn end_turns(self: Rc<Self>) {
         loop {
             self.turn.notified().await;
-            // Else it has been ended already, as it was full.
+            // The iteration may already have been ended early because it was full.
             if self.turn_is_due.get() {
                 self.end_turn();
             }
         }
     }
 
-    /// Waits until what was taken in so far is committed and sent.
+    /// Waits until the current iteration's rows are committed and its messages sent.
     pub async fn turn_ended(&self) {
         while self.turn_is_due.get() {
             tokio::task::yield_now().await;
         }
     }
 
-    /// Ends the turn at hand if it is full, so that others go on with what it has begun while this worker takes the rest.
+    /// Ends the current iteration if it is full, so that peers can work on its requests while this worker
+    /// reads the remaining input.
     pub fn end_full_turn(self: &Rc<Self>) {
         if self.state.borrow().shell.is_full() {
             self.end_turn();
@@ -66,12 +68,15 @@ impl Worker {
         self.wake_ticker();
     }
 
-    /// Before what was stamped is sent, the clock's durable mark has passed it, also if no row of it is stored here: so a
-    /// restart stamps nothing below what was acknowledged. A poisoned store covers nothing: what its node stamps as a
-    /// coordinator is passed, after the restart, by the time that most members agree on.
+    /// Raises the durable clock mark above every assigned timestamp before those are sent, even if no row is
+    /// stored locally. After a restart, the node therefore never assigns a timestamp below an acknowledged
+    /// one.
+    ///
+    /// A poisoned store cannot persist the mark. The node then relies on the time that a majority of members
+    /// agrees on after the restart being past the timestamps that it assigned as a coordinator.
     fn cover_clock(&self) {
         if self.control_plane.get().is_some() {
-            // It stamps nothing, and must not wait for the disk.
+            // The control plane assigns no timestamps, and must not block on the disk.
             return;
         }
         if let Err(error) = self.node.store.persist_clock(self.node.clock.now()) {
@@ -83,7 +88,7 @@ impl Worker {
         !self.clients.may_resume() && self.state.borrow().shell.is_idle()
     }
 
-    /// Hands outcomes to the sessions that they are for.
+    /// Delivers outcomes to their sessions.
     fn deliver(&self, turn: &mut Turn<'_>) {
         let mut finished = std::mem::take(&mut turn.shell.finished);
         for ((index, sequence), outcome, receipt) in finished.drain(..) {
@@ -94,7 +99,7 @@ impl Worker {
         }
     }
 
-    /// Starts on the blocking pool what this turn could not answer from memory.
+    /// Moves this iteration's disk I/O to the blocking thread pool.
     fn go_to_disk(self: &Rc<Self>) {
         let (reads, scans, counts, long_rows, long_log_entries, horizons) = {
             let shell = &mut self.state.borrow_mut().shell;
@@ -115,7 +120,8 @@ impl Worker {
         }
         // Adjacent reads of one key share a record.
         reads.sort_by_key(|read| read.key.key().hash64());
-        // To wake a thread costs more than a read does if the system has the file in memory. If it has not, reads wait side by side.
+        // Waking a thread costs more than a read from the page cache, so fast reads are batched. Slow reads
+        // are spread over threads to run in parallel.
         let quick = usize::try_from(READS_TOGETHER_FOR.as_micros() / self.read_took.get().as_micros().max(1));
         let together = reads.len().div_ceil(DISK_THREADS_MAX).max(quick.unwrap_or(1));
         let mut reads = reads.into_iter();
@@ -150,7 +156,8 @@ impl Worker {
     }
 }
 
-/// Lets those go on that have got a lock. Each reads its key next: some at a time wait for memory together.
+/// Resumes the operations that were granted a lock. Each reads its key next, so the keys are prefetched in
+/// groups to overlap the memory latency.
 fn grant_locks(turn: &mut Turn<'_>) {
     for some in std::mem::take(&mut turn.shell.locked).chunks(TOUCHED_MAX) {
         turn.node.store.touch(some.iter().map(|(_, key_hash)| *key_hash));
@@ -160,7 +167,7 @@ fn grant_locks(turn: &mut Turn<'_>) {
     }
 }
 
-/// Commits the turn's rows as one batch and tells the coordinator.
+/// Commits the iteration's rows as one batch, and reports the result to the coordinator.
 fn commit(turn: &mut Turn<'_>) {
     if turn.shell.applying.is_empty() {
         return;
@@ -231,7 +238,8 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     }
 }
 
-/// The key has a large collection. Who does not wait for it is told, and next time it is in memory, if there is room.
+/// Reads a large collection that is not in memory. A read that will not wait for it is notified at once, and
+/// the collection is loaded for later reads if it fits.
 async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().extent == Extent::Ready {
@@ -260,7 +268,7 @@ async fn count(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
     worker.step(|turn| turn.core.counted(turn.shell, turn.now, ticket, counts));
 }
 
-/// What to tell whoever wanted something stored.
+/// Maps a storage error to the reason reported to the requester of a write.
 pub fn reason(error: &StorageError) -> Reason {
     match error {
         StorageError::Full { .. } => Reason::NO_ROOM,
@@ -268,7 +276,7 @@ pub fn reason(error: &StorageError) -> Reason {
     }
 }
 
-/// The value of `result`, or its error in the log.
+/// Returns the value of `result`, or logs its error.
 fn noted<T>(result: Result<T, StorageError>, what: &'static str) -> Option<T> {
     result.inspect_err(|error| storekeeping::log(error, what)).ok()
 }
@@ -288,7 +296,7 @@ async fn set_horizon(
     worker.step(|turn| turn.core.applied(turn.shell, turn.now, ticket, stored));
 }
 
-/// Runs `work` on a thread that may wait for the disk.
+/// Runs `work` on a thread that may block on disk I/O.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,

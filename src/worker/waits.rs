@@ -1,7 +1,9 @@
-//! Who waits for a key to get something, as `BLPOP` does. The node that leads the changes of a key keeps them in line.
+//! Wait queues for blocking commands such as `BLPOP`. A key's primary keeps the FIFO queue of its waiters.
 //!
-//! Whoever is woken keeps its place while it tries what it wants. The next one is woken when the key has changed, as by what it has taken, or
-//! when it leaves; but not by both, since two that try at once may pass each other. If somebody was faster it comes back to its old place.
+//! A woken waiter keeps its queue position while it retries its command. The next waiter is woken when the
+//! key changes (for example, by the first waiter's pop) or when the first leaves the queue, but not by both
+//! events, because two concurrent retries could overtake each other. A waiter that loses the race to another
+//! client returns to its old position.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -10,66 +12,69 @@ use gyre_storage::{Hlc, KeyRef, Kind, Record, Store, UnixMillis};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// What a client waits for.
+/// The condition that a blocked client waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// That the key is a collection of this kind.
+    /// The key must be a collection of this kind.
     pub kind: Kind,
-    /// Who reads a stream waits for another [newest entry](newest_entry) than this one, together with all others that do.
+    /// For stream readers: the [newest entry](newest_entry) must differ from this one. All such readers are
+    /// woken together.
     pub unlike: Option<u64>,
 }
 
 impl Wanted {
-    /// Whether `record` has it.
+    /// Whether `record` satisfies the condition.
     fn is_in(self, record: &Record, now: UnixMillis) -> bool {
         record.kind(now) == Some(self.kind) && self.unlike.is_none_or(|seen| seen != newest_entry(record))
     }
 }
 
-/// Tells the newest entry of a stream from others; 0 if it has none.
+/// A value that identifies the newest entry of a stream; 0 if the stream is empty.
 pub fn newest_entry(record: &Record) -> u64 {
     let newest = record.elements().and_then(|all| all.nth(Kind::Entry, all.len(Kind::Entry).checked_sub(1)?));
     newest.map_or(0, |entry| entry.version.hlc.0)
 }
 
-/// Where somebody stands in line: since when it waits, and a number of its own.
+/// A queue position: the time at which the client began to wait, and a unique sequence number.
 type Place = (Hlc, u64);
 
 struct Waiting {
     db: u8,
     key: Vec<u8>,
     wanted: Wanted,
-    /// `None` once it is woken.
+    /// `None` once the waiter has been woken.
     wake: Option<oneshot::Sender<()>>,
 }
 
-/// Those that wait for one key.
+/// The wait queue of one key.
 #[derive(Default)]
 struct Line {
     places: BTreeMap<Place, Waiting>,
-    /// Who was woken last to take from the key and has not left yet, and the digest of what it was woken for.
+    /// The consuming waiter that was woken last and is still queued, and the digest of the record for which
+    /// it was woken.
     taker: Option<(Place, Option<u64>)>,
 }
 
-/// All that wait on this node, by the hash of their key.
+/// All waiters on this node, by key hash.
 #[derive(Default)]
 pub struct Waits {
     keys: Mutex<HashMap<u64, Line>>,
     count: AtomicUsize,
     next: AtomicU64,
-    /// Clients of other nodes, by a number of theirs. Dropping this has them leave the line.
+    /// Remote waiters (clients of other nodes), by ID. Dropping the sender removes the waiter from its queue.
     guests: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
-/// What is about to be committed that somebody may wait for.
+/// The keys of a pending commit that have waiters.
 pub struct Touched {
     hashes: BTreeSet<u64>,
-    /// Whoever comes later may have looked before the commit.
+    /// The next waiter sequence number. Waiters from this number on may have checked their key before the
+    /// commit.
     next: u64,
 }
 
 impl Waits {
-    /// Gets in line for `key` to have what is `wanted`, behind all who wait `since` longer.
+    /// Joins the queue of `key` to wait for `wanted`, behind all waiters with an earlier `since`.
     pub fn join<'a>(
         &'a self,
         store: &'a Store,
@@ -85,38 +90,40 @@ impl Waits {
         let mut keys = self.keys.lock();
         let line = keys.entry(hash).or_default();
         line.places.insert(place, waiting);
-        // It may have come since the client has looked. What is not in memory may never be: whoever was sent to look would do so without end.
+        // The data may have arrived since the client checked. Do not wake for an uncached record: it may
+        // never be cached, and the waiter would retry forever.
         if store.try_read(key).is_ok_and(|record| record.is_some_and(|record| wanted.is_in(&record, now))) {
             line.wake(store, now);
         }
         InLine { waits: self, hash, place, store, now, woken }
     }
 
-    /// Ends when a client of another node is [called off](Waits::call_off). `guest` is a number that no other client has.
+    /// Registers the remote waiter with the unique ID `guest`. The receiver completes when the waiter is
+    /// [canceled](Waits::call_off).
     pub fn host(&self, guest: u64) -> oneshot::Receiver<()> {
         let (ends, ended) = oneshot::channel();
         self.guests.lock().insert(guest, ends);
         ended
     }
 
-    /// The client of another node needs its place no more.
+    /// Cancels a remote waiter.
     pub fn call_off(&self, guest: u64) {
         self.guests.lock().remove(&guest);
     }
 
-    /// Which of the keys of `hashes` somebody waits for; to be asked before these are committed.
+    /// Selects the keys in `hashes` that have waiters. Must be called before the commit.
     pub fn touched(&self, hashes: impl Iterator<Item = u64>) -> Touched {
         let next = self.next.load(Ordering::SeqCst);
         if self.count.load(Ordering::SeqCst) == 0 {
             return Touched { hashes: BTreeSet::new(), next };
         }
         let keys = self.keys.lock();
-        // A key may have several rows, and wakes one all the same.
+        // Deduplicate: several rows of one key must wake only one waiter.
         let hashes: BTreeSet<u64> = hashes.filter(|hash| keys.contains_key(hash)).collect();
         Touched { hashes, next }
     }
 
-    /// These are committed: wakes whoever may have waited for that.
+    /// After a commit, wakes the waiters that it may have unblocked.
     pub fn committed(&self, store: &Store, now: UnixMillis, Touched { hashes, next }: Touched) {
         if hashes.is_empty() && next == self.next.load(Ordering::SeqCst) {
             return;
@@ -133,10 +140,11 @@ impl Waits {
 }
 
 impl Line {
-    /// Wakes all that only read what they find, or the first that would take it; nobody if one was woken for the very same.
+    /// Wakes all matching non-consuming readers, or the first consuming waiter. Does nothing if a consumer
+    /// was already woken for the same record.
     fn wake(&mut self, store: &Store, now: UnixMillis) {
         let Some(first) = self.places.values().next() else { return };
-        // What is not in memory they have to look for.
+        // If the record is not in memory, the waiters must check for themselves.
         let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
         let digest = record.as_ref().map(Record::digest);
         let is_empty = record.as_ref().is_some_and(|record| record.kind(now).is_none());
@@ -157,14 +165,14 @@ impl Line {
     }
 }
 
-/// A place in a line, until this is dropped.
+/// A position in a wait queue, released on drop.
 pub struct InLine<'a> {
     waits: &'a Waits,
     hash: u64,
     place: Place,
     store: &'a Store,
     now: UnixMillis,
-    /// Ends when it is its turn to try.
+    /// Completes when the waiter should retry its command.
     pub woken: oneshot::Receiver<()>,
 }
 
@@ -220,7 +228,7 @@ mod tests {
         push(&waits, &store, 2, b"k", Kind::List);
         assert!(!is_woken(&late) && is_woken(&early) && !is_woken(&other));
         drop((early, late));
-        // There is something: nobody waits.
+        // The list is not empty, so a new waiter is woken at once.
         assert!(is_woken(&join(LIST, 10)));
         drop(other);
         assert!(waits.keys.lock().is_empty() && waits.count.load(Ordering::SeqCst) == 0);
@@ -231,7 +239,7 @@ mod tests {
         let (waits, store) = (Waits::default(), Store::in_memory());
         let join = |since| waits.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since));
         let (first, second) = (join(1), join(2));
-        // The same row again is no change.
+        // A duplicate row is not a change.
         push(&waits, &store, 1, b"k", Kind::List);
         push(&waits, &store, 1, b"k", Kind::List);
         let third = join(3);
@@ -266,7 +274,7 @@ mod tests {
         let wanted = Wanted { kind: Kind::Stream, unlike: Some(seen) };
         let readers = [1, 2].map(|since| waits.join(&store, NOW, key, wanted, Hlc(since)));
         assert!(readers.iter().all(|reader| !is_woken(reader)));
-        // What is noted of groups is nothing to read.
+        // Consumer group metadata does not wake readers.
         push(&waits, &store, 2, b"k", Kind::Stream);
         assert!(readers.iter().all(|reader| !is_woken(reader)));
         push(&waits, &store, 3, b"k", Kind::Entry);

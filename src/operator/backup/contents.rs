@@ -1,4 +1,5 @@
-//! What a backup holds: each key once, as a read of all nodes would have shown it.
+//! Reads a backup: merges the nodes' checkpoints and yields each key once, as a read from all replicas would
+//! return it.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -15,11 +16,12 @@ use crate::worker::node::wall_us;
 
 const TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";
 
-/// Position prefix, database and name of a key: the order in which all checkpoints are read.
+/// A key's ring position prefix, database and name. All checkpoints are read in this order.
 type Place = (u32, u8, Vec<u8>);
 
 impl Backup {
-    /// Calls `take` with database, name and record of each key that lives. Answers how many of them are keys of clients.
+    /// Calls `take` with the database, name and record of each live key. Returns the number of those keys
+    /// that are in client databases.
     pub(super) fn each_key(
         &self,
         mut take: impl FnMut(u8, &[u8], Record) -> Result<(), BackupError>,
@@ -37,7 +39,8 @@ impl Backup {
             let merged =
                 held.map(|(_, record)| record).reduce(|all, one| all.merge(&one)).unwrap_or_default();
             let (prefix, db, key) = place;
-            // Who has heard of a flush may hold nothing of the key.
+            // Use the highest flush version of all nodes: the node that saw the flush may have no rows of
+            // this key.
             let flushed =
                 readers.iter().map(|reader| reader.checkpoint.horizon(db)).fold(Version::ZERO, Version::max);
             let record = merged.under_horizon(flushed);
@@ -51,7 +54,7 @@ impl Backup {
         Ok(keys)
     }
 
-    /// Of each slot so many replicas must be there that one of any majority is among them.
+    /// Checks that the backup has enough complete replicas of each slot to intersect every majority.
     fn check_replicas(&self, readers: &[Reader]) -> Result<(), BackupError> {
         let mut ranges = list(&self.manifest, "ranges").iter().peekable();
         for slot in 0..SLOTS {
@@ -71,12 +74,12 @@ pub(super) fn now() -> UnixMillis {
     UnixMillis(wall_us() / 1_000)
 }
 
-/// Goes through the checkpoint of one node.
+/// A cursor over one node's checkpoint.
 struct Reader {
     id: String,
     path: PathBuf,
     checkpoint: Checkpoint,
-    /// The next key is the last.
+    /// Buffered keys in descending order, so the next key is the last element.
     page: Vec<(Place, Record)>,
     next: Option<u64>,
 }
@@ -84,7 +87,8 @@ struct Reader {
 impl Reader {
     fn open(backup: &Backup, node: &Json) -> Result<Reader, BackupError> {
         let path = backup.store(node)?;
-        // RocksDB would take a log that is short, or gone, for the work of a crash.
+        // Check the file sizes, because RocksDB would treat a truncated or missing WAL as the result of a
+        // crash.
         for file in list(node, "files") {
             let path = path.join(file_name(file, "name")?);
             if fs::metadata(&path).map_err(at(&path))?.len() != number(file, "bytes")? {
@@ -100,12 +104,12 @@ impl Reader {
         Ok(Reader { id: field(node, "id"), path, checkpoint, page: Vec::new(), next: Some(0) })
     }
 
-    /// Whether it is that of `replica`, with all of `slot`.
+    /// Whether this checkpoint belongs to `replica` and has complete data for `slot`.
     fn has(&self, replica: &Json, slot: Slot) -> bool {
         replica.get("id").is_some_and(|id| *id == self.id) && self.checkpoint.is_complete(slot)
     }
 
-    /// Reads on until there is a next key, or no more.
+    /// Reads pages until a key is buffered or the checkpoint is exhausted.
     fn fill(&mut self) -> Result<(), BackupError> {
         while let Some(from) = self.next.filter(|_| self.page.is_empty()) {
             let page = self

@@ -1,9 +1,10 @@
-//! `gyre backup` and `gyre restore`: checkpoints of all nodes come here, and their rows go back (`docs/decisions/backups.md`).
+//! `gyre backup` downloads a checkpoint of every node, and `gyre restore` writes their rows back to a cluster
+//! (`docs/decisions/backups.md`).
 //!
 //! ```text
-//! DIR/TIME/backup.json      the ring, up to when deletions are known, each node's files and their sum
-//! DIR/TIME/NODE/store/      its checkpoint; files that the backup before has, too, are hard links
-//! DIR/.part/                the one that is being taken
+//! DIR/TIME/backup.json      the ring, the time up to which it has all deletes, each node's files and checksum
+//! DIR/TIME/NODE/store/      the node's checkpoint; files shared with the previous backup are hard links
+//! DIR/.part/                the backup in progress
 //! ```
 
 mod contents;
@@ -27,10 +28,10 @@ use crate::control::rejoin::STORE;
 
 const MANIFEST: &str = "backup.json";
 const PART: &str = ".part";
-/// How the names of tables end.
+/// File name suffix of SST files.
 const TABLE: &str = ".sst";
 
-/// Why there is no backup, or it is not restored.
+/// An error in taking or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(transparent)]
@@ -81,26 +82,27 @@ impl Backup {
         Ok(Backup { dir: dir.to_path_buf(), manifest: manifest.map_err(at(&path))? })
     }
 
-    /// The newest of those in `dir`.
+    /// The newest complete backup in `dir`.
     fn newest(dir: &Path) -> Result<Option<Backup>, BackupError> {
         let all = fs::read_dir(dir).map_err(at(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
         let whole = all.filter(|path| !path.ends_with(PART) && path.join(MANIFEST).exists());
-        // Not by name: somebody may have given one another.
+        // Compare the manifests' timestamps, not the names: a backup may have been renamed.
         let backups = whole.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
         Ok(backups.into_iter().max_by_key(|backup| number(&backup.manifest, "taken-at-ms").ok()))
     }
 
-    /// What each node has answered to `GYRE BACKUP`.
+    /// Each node's reply to `GYRE BACKUP`.
     fn nodes(&self) -> &[Json] {
         list(&self.manifest, "nodes")
     }
 
-    /// Where the files of `node` are.
+    /// The directory of `node`'s checkpoint.
     fn store(&self, node: &Json) -> Result<PathBuf, BackupError> {
         Ok(self.dir.join(file_name(node, "id")?).join(STORE))
     }
 
-    /// SHA-256 of those files of `node` that are no tables. RocksDB takes some damage in them for their end, and shows older data.
+    /// SHA-256 of `node`'s non-SST files. RocksDB treats some corruption in them as the end of the file, and
+    /// would silently return older data.
     fn sum(&self, node: &Json) -> Result<Json, BackupError> {
         let mut sum = Sha256::new();
         for file in list(node, "files").iter().filter(|file| !field(file, "name").ends_with(TABLE)) {
@@ -110,7 +112,7 @@ impl Backup {
         Ok(Json::String(sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 
-    /// Notes the sums in the manifest, by node.
+    /// Records each node's checksum in the manifest.
     fn seal(&mut self) -> Result<(), BackupError> {
         let sums = self.nodes().iter().map(|node| Ok((field(node, "id"), self.sum(node)?)));
         let sums = Json::Object(sums.collect::<Result<_, BackupError>>()?);
@@ -121,7 +123,7 @@ impl Backup {
     }
 }
 
-/// The owners that are not up, of what `GYRE STATUS` answers.
+/// The nodes in a `GYRE STATUS` reply that own slots and are down.
 fn down(status: &Json) -> impl Iterator<Item = &Json> {
     let owns = |node: &&Json| number(node, "replica-slots").is_ok_and(|slots| slots > 0);
     list(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
@@ -135,7 +137,8 @@ fn number(of: &Json, name: &'static str) -> Result<u64, BackupError> {
     of.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
 }
 
-/// A node does not choose where on this machine something is written, either.
+/// Reads a field as a plain file name. Rejects paths, so that a node cannot choose where files are written on
+/// this machine.
 fn file_name(of: &Json, name: &'static str) -> Result<String, BackupError> {
     Some(field(of, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
 }

@@ -1,6 +1,7 @@
-//! `gyre restore`: rows go back under the versions that they had, like those of a node that was down.
+//! `gyre restore`: writes rows back with their original versions, as if they came from a replica that had
+//! been down.
 //!
-//! So whatever was written or deleted since wins, as long as the cluster still has the records of its deletions.
+//! Later writes and deletes therefore win, provided that the cluster still has the tombstones.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,14 +17,15 @@ use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
 use crate::operator::status::{Target, field, json};
 
-/// A collection goes in pieces of about this size, so that no turn of a worker takes long.
+/// A collection is sent in chunks of about this size, to keep the workers' event-loop iterations short.
 const PIECE_BYTES: usize = 128 << 10;
-/// What a row takes beside its content, about.
+/// Approximate overhead of a row, in addition to its content.
 const ROW_BYTES: usize = 40;
-/// A backup may become too old while it is restored.
+/// Interval at which the backup's age is rechecked: it may become too old during the restore.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// Gives the cluster what the backup `dir` holds, or the newest in it. With `revives` also if deleted keys may come back.
+/// Restores the backup `dir`, or the newest backup in `dir`. With `revives`, proceeds even if deleted keys
+/// may be resurrected.
 pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupError> {
     let began = Instant::now();
     let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
@@ -48,7 +50,7 @@ pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupE
         in_pieces(KeyRef::new(db, key), &record, |rows| Ok(sink.send(0, key, &command(db, key, rows))?))
     })?;
     let mut tally = sink.finish()?;
-    // Last, since they may shut out whoever restores.
+    // Restore the ACL users last, since they may lock out the user that runs the restore.
     if let Some(users) = users {
         let mut sink = Sink::open(target, false)?;
         sink.send(0, b"the users", &users)?;
@@ -75,7 +77,7 @@ fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
     Ok(sizes.query::<Vec<u64>>(connection)?.iter().all(|keys| *keys == 0))
 }
 
-/// Each deletion must be known to the backup, or still to the cluster.
+/// Checks that no delete can be undone: each tombstone must be in the backup or still in the cluster.
 fn check_age(target: &Target, backup: &Backup) -> Result<(), BackupError> {
     let known_until = number(&backup.manifest, "deletions-until-ms")?;
     for node in target.everybody()? {
@@ -87,17 +89,18 @@ fn check_age(target: &Target, backup: &Backup) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// It names its database, as no client can select those of scripts and users.
+/// Builds a `GYRE RESTORE` command. The database is an argument, because clients cannot SELECT the internal
+/// databases of scripts and users.
 fn command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
     let mut command = redis::cmd("GYRE");
     command.arg("RESTORE").arg(key).arg(u32::from(db)).arg(rows.encoded());
     command
 }
 
-/// Calls `send` with records whose union is `record`.
+/// Splits `record` into chunks whose union is `record`, and calls `send` with each.
 ///
-/// They may arrive in any order. So each has an element that lives: a replica could take it for a key that is long dead otherwise,
-/// and purge it.
+/// Chunks may arrive in any order, so each includes one live element. Otherwise a replica could conclude that
+/// the key was deleted long ago, and remove it in tombstone GC.
 fn in_pieces(
     key: KeyRef<'_>,
     record: &Record,

@@ -1,4 +1,5 @@
-//! `gyre backup`: all nodes make a checkpoint at once, and what is new in them is fetched.
+//! `gyre backup`: takes checkpoints on all nodes concurrently, and downloads the files that the previous
+//! backup lacks.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
@@ -16,16 +17,17 @@ use crate::operator::import::{bar, sink};
 use crate::operator::status::{Target, field, json};
 
 const TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
-/// Without colons, which `tar` and `scp` take for a host.
+/// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
 const NAME: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
-/// Adds a backup of the cluster to those in `dir`. It has its name only once it is whole, and was read through.
+/// Takes a backup of the cluster into `dir`. It gets its final name only after it is complete and verified by
+/// a full read.
 pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
     if dir.to_string_lossy().contains("://") {
         return Err(BackupError::Url { dir: dir.to_path_buf() });
     }
     let _lock = lock(dir)?;
-    // What is left of a failure may fill the disk. If it cannot be removed, the next backup says so.
+    // Remove a failed backup, which could fill the disk. If that fails too, the next backup reports it.
     take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PART))))
 }
 
@@ -35,7 +37,7 @@ fn take_locked(target: &Target, dir: &Path) -> Result<(), BackupError> {
     if part.exists() {
         fs::remove_dir_all(&part).map_err(at(&part))?;
     }
-    // It holds all keys, whoever may read them.
+    // Owner-only access: the backup contains all keys, regardless of ACLs.
     DirBuilder::new().mode(0o700).create(&part).map_err(at(&part))?;
     let (mut sources, manifest) = begin(target)?;
     let (last, mut backup) = (Backup::newest(dir)?, Backup { dir: part, manifest });
@@ -66,7 +68,7 @@ fn take_locked(target: &Target, dir: &Path) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Has all nodes that are up make their checkpoints. Answers them, and the manifest.
+/// Takes a checkpoint on every node that is up. Returns those nodes and the manifest.
 fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
     let ring = json(&target.ask(&["GYRE", "RING"])?);
     let status = json(&target.ask(&["GYRE", "STATUS"])?);
@@ -95,7 +97,7 @@ fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
 struct Source {
     target: Target,
     connection: Connection,
-    /// What it has said of it.
+    /// The node's description of its checkpoint.
     node: Json,
 }
 
@@ -106,7 +108,8 @@ impl Source {
         Ok(Source { node: json(&answer.map_err(|error| target.error(&error))?), target, connection })
     }
 
-    /// Puts its files into `backup`. Answers how many bytes of them `last` did not have.
+    /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, as opposed to
+    /// hard-linked from `last`.
     fn copy(
         &mut self,
         backup: &Backup,
@@ -123,7 +126,7 @@ impl Source {
         for file in list(&node, "files") {
             let (name, bytes) = (file_name(file, "name")?, number(file, "bytes")?);
             let to = store.join(&name);
-            // Only tables never change. Some file systems have no links.
+            // Only SST files are immutable. Fall back to downloading if the file system has no hard links.
             let known = before.as_ref().filter(|(_, files)| name.ends_with(TABLE) && files.contains(file));
             if known.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
                 self.fetch(&name, bytes, &to)?;
@@ -150,7 +153,7 @@ impl Source {
     }
 }
 
-/// Does `work` with each of `items`, on a thread each.
+/// Runs `work` on all `items` in parallel, one thread per item.
 fn at_once<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T, BackupError> + Sync,
@@ -164,7 +167,7 @@ fn at_once<I: Send, T: Send>(
     })
 }
 
-/// Makes `dir`, and keeps others from taking a backup there while the answer lives.
+/// Creates `dir` and locks it against concurrent backups until the returned file is dropped.
 fn lock(dir: &Path) -> Result<File, BackupError> {
     let file = fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(at(dir))?;
     match file.try_lock() {

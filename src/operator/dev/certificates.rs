@@ -1,4 +1,4 @@
-//! A test CA, and one certificate of it that nodes and clients share.
+//! A test CA, and one certificate issued by it that nodes and clients share.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use rcgen::{
 
 use crate::operator::status::Tls;
 
-/// The files of `gyre dev --tls`.
+/// The certificate files of `gyre dev --tls`.
 pub(super) struct Certificates {
     ca: PathBuf,
     cert: PathBuf,
@@ -20,7 +20,7 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    /// Those below `dir`, made unless an earlier run has left them. Nobody keeps the key of the CA.
+    /// Generates the files under `dir`, unless a previous run already did. The CA's private key is discarded.
     pub(super) fn prepare(dir: &Path) -> io::Result<Certificates> {
         let dir = std::path::absolute(dir)?.join("tls");
         let [ca, cert, key] = ["ca.crt", "gyre.crt", "gyre.key"].map(|name| dir.join(name));
@@ -35,7 +35,7 @@ impl Certificates {
         Ok(files)
     }
 
-    /// What a node is told that serves clients on `port`.
+    /// The TLS flags of a node that serves clients on `port`.
     pub(super) fn flags(&self, port: u16) -> Vec<String> {
         let pairs = [
             ("--tls-port", port.to_string()),
@@ -48,18 +48,18 @@ impl Certificates {
         pairs.into_iter().flat_map(|(flag, value)| [flag.into(), value]).collect()
     }
 
-    /// What redis-cli and `gyre status` are told.
+    /// The TLS flags for redis-cli and `gyre status`.
     pub(super) fn client_flags(&self) -> String {
         format!(" --tls --cacert {}", self.ca.display())
     }
 
-    /// The same, for this program.
+    /// The TLS options for this process's own client connections.
     pub(super) fn as_client(&self) -> Tls {
         Tls { cacert: Some(self.ca.clone()), ..Tls::default() }
     }
 }
 
-/// The certificate of the CA, the other one, and the key of that.
+/// Returns the CA certificate, the leaf certificate and the leaf's private key, in PEM.
 fn generate() -> Result<[String; 3], rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, "Gyre test CA");
@@ -73,7 +73,7 @@ fn generate() -> Result<[String; 3], rcgen::Error> {
     Ok([ca.pem(), own.signed_by(&key, &ca)?.pem(), key.serialize_pem()])
 }
 
-/// A new file that only its owner reads.
+/// Creates a file that only its owner can access.
 fn private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

@@ -11,19 +11,20 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{DevError, DevNode, MEMORY_VARIABLE, VARIABLES_OF_ONE_NODE};
 
-/// How much of a log's end is shown.
+/// Maximum number of bytes shown from the end of a log.
 const TAIL_BYTES: u64 = 2_000;
-/// How many of its last lines are shown.
+/// Maximum number of lines shown from the end of a log.
 const TAIL_LINES: usize = 10;
 
-/// A running or ended server process. Killed when dropped.
+/// A running or exited server process. Killed when dropped.
 pub(super) struct NodeProcess {
     pub(super) place: DevNode,
     child: Child,
 }
 
 impl NodeProcess {
-    /// Starts `program` with `arguments` and as much `memory`, unless the arguments say otherwise; what it prints goes to the end of the node's log.
+    /// Starts `program` with `arguments`, appending its output to the node's log. `memory` is the `memory`
+    /// setting, unless the arguments override it.
     pub(super) fn start(
         program: &Path,
         place: &DevNode,
@@ -44,13 +45,14 @@ impl NodeProcess {
             command.env_remove(name);
         });
         command.env(MEMORY_VARIABLE, memory);
-        // A group of its own: Ctrl-C reaches `gyre dev` alone, which then stops the nodes in order.
+        // Use a separate process group, so that Ctrl-C reaches only `gyre dev`, which then stops the nodes
+        // gracefully.
         command.process_group(0);
         let child = command.spawn().map_err(failed(format!("start node {}", place.number)))?;
         Ok(NodeProcess { place: place.clone(), child })
     }
 
-    /// How the process has ended, if it has.
+    /// The exit status, if the process has exited.
     pub(super) fn ended(&mut self) -> Option<String> {
         match self.child.try_wait() {
             Ok(status) => status.map(|status| status.to_string()),
@@ -58,18 +60,18 @@ impl NodeProcess {
         }
     }
 
-    /// Asks the process to stop.
+    /// Sends SIGTERM to the process.
     pub(super) fn terminate(&mut self) {
-        // Not after it was waited for: its id may be another's.
+        // Do not signal a reaped process: its PID may have been reused.
         if self.ended().is_none() {
-            // Fails only if it ends at this moment.
+            // Fails only if the process has just exited.
             let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         }
     }
 
-    /// Ends the process.
+    /// Kills and reaps the process.
     pub(super) fn kill(&mut self) {
-        // Fails only if it has ended.
+        // Fails only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,7 +1,8 @@
-//! `gyre dev`: a whole cluster of real server processes on this machine.
+//! `gyre dev`: a local cluster of real server processes.
 //!
-//! It starts them, waits until they have formed a ring, says how to connect, and stops them. It restarts nothing, so
-//! that one may kill a node and watch. Data and logs stay in its directory for the next run.
+//! Starts the nodes, waits for the cluster to bootstrap, prints how to connect, and stops the nodes on exit.
+//! It never restarts a node, so the user can kill one and observe the effect. Data and logs are kept for the
+//! next run.
 
 mod certificates;
 mod child;
@@ -20,13 +21,13 @@ use crate::config::{PEER_PORT_OFFSET, memory};
 use certificates::Certificates;
 use child::NodeProcess;
 
-/// How often the processes and signals are looked at.
+/// Interval at which child processes and signals are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long the nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often the wait for the ring says what it waits for.
+/// Interval between progress reports while the cluster bootstraps.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// Variables that one node alone may have.
+/// Environment variables that are specific to one node, and so are not passed to the child processes.
 pub(crate) const VARIABLES_OF_ONE_NODE: &[&str] = &[
     "GYRE_NODE_ID",
     "GYRE_RACK",
@@ -40,27 +41,28 @@ pub(crate) const VARIABLES_OF_ONE_NODE: &[&str] = &[
     "GYRE_PEER_BIND",
 ];
 
-/// `memory`, as a variable of the environment. The nodes share the machine's unless this is set.
+/// The environment variable of the `memory` setting. If it is unset, the nodes divide the machine's memory
+/// among them.
 const MEMORY_VARIABLE: &str = "GYRE_MEMORY";
 
-/// What to start.
+/// The options of `gyre dev`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many nodes, at least 1.
+    /// Number of nodes, at least 1.
     pub nodes: u16,
     /// The client port of the first node.
     pub port: u16,
-    /// Where data and logs live.
+    /// The directory for data and logs.
     pub dir: PathBuf,
-    /// Everything but HTTP speaks TLS, and only that.
+    /// Whether all ports except HTTP require TLS.
     pub has_tls: bool,
     pub server_flags: Vec<String>,
 }
 
-/// Why there is no cluster.
+/// An error in starting or running a dev cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
-    /// The ports run over 65535.
+    /// A required port would exceed 65535.
     #[error(
         "{nodes} nodes from port {port} on need ports up to {port} + {nodes} + 10000, which do not exist"
     )]
@@ -74,31 +76,31 @@ pub enum DevError {
     PortTaken {
         port: u16,
         purpose: &'static str,
-        /// Whose it is, from 1.
+        /// The node's number, starting at 1.
         node: u16,
         source: io::Error,
     },
-    /// A file, directory or process cannot be made.
+    /// A file, directory or process cannot be created.
     #[error("cannot {what}: {source}")]
     System { what: String, source: io::Error },
-    /// A node ended before the ring had formed.
+    /// A node exited before the cluster had bootstrapped.
     #[error("node {node} ended before the ring had formed ({status}); the end of {log}:\n{tail}", log = .log.display())]
     NodeEnded {
-        /// Which, from 1.
+        /// The node's number, starting at 1.
         node: u16,
         status: String,
         log: PathBuf,
         tail: String,
     },
-    /// Every node has ended.
+    /// Every node has exited.
     #[error("all nodes have ended")]
     AllEnded,
 }
 
-/// Where one node of a dev cluster lives.
+/// The ports and directory of one node of a dev cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevNode {
-    /// From 1.
+    /// Starts at 1.
     pub(crate) number: u16,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
@@ -114,7 +116,7 @@ impl DevNode {
 /// Runs a cluster until SIGINT, SIGTERM or SIGHUP.
 ///
 /// # Errors
-/// [`DevError`]. Whatever was started has been stopped by then.
+/// [`DevError`]. All nodes are stopped before it is returned.
 pub fn run(options: &Options) -> Result<(), DevError> {
     let system = |what: &str| {
         let what = what.to_string();
@@ -173,7 +175,7 @@ fn arguments(
         ("--peer-port", place.peer_port.to_string()),
         ("--seeds", seeds.join(",")),
     ] {
-        // One alone needs to find nobody.
+        // A single node needs no seeds.
         if flag != "--seeds" || places.len() > 1 {
             arguments.extend([flag.into(), value]);
         }
@@ -185,7 +187,7 @@ fn arguments(
     arguments
 }
 
-/// Sees that every port can be bound, before anything is started.
+/// Checks that every port can be bound, before any node is started.
 fn check_ports(places: &[DevNode]) -> Result<(), DevError> {
     for place in places {
         for (port, purpose) in [(place.port, "the client port"), (place.peer_port, "the peer port")] {
@@ -201,7 +203,7 @@ fn check_ports(places: &[DevNode]) -> Result<(), DevError> {
     Ok(())
 }
 
-/// Waits for the ring, and then for a signal or the end of all nodes.
+/// Waits for the cluster to bootstrap, and then until a signal arrives or all nodes have exited.
 fn supervise(
     nodes: &mut [NodeProcess],
     places: &[DevNode],
@@ -234,7 +236,7 @@ fn supervise(
     Ok(())
 }
 
-/// Whether the ring has formed; false when a signal came first.
+/// Waits for the cluster to bootstrap. Returns `false` if a signal arrives first.
 fn wait_for_ring(
     nodes: &mut [NodeProcess],
     places: &[DevNode],
@@ -277,7 +279,7 @@ fn wait_for_ring(
     Ok(false)
 }
 
-/// Stops all nodes: SIGTERM, a bounded wait, SIGKILL. A further signal ends the wait.
+/// Stops all nodes: SIGTERM, a bounded wait, then SIGKILL. A second signal cuts the wait short.
 fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     let running = nodes.iter_mut().filter_map(|node| node.ended().is_none().then_some(())).count();
     if running == 0 {
@@ -316,7 +318,7 @@ fn log_pattern(places: &[DevNode]) -> String {
     parent.join("node-*").join("log").display().to_string()
 }
 
-/// Prints to standard output; one that takes nothing must not end the cluster.
+/// Prints to standard output. Ignores errors, so that a closed pipe does not stop the cluster.
 fn say(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());

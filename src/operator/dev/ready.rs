@@ -1,9 +1,10 @@
-//! Whether a node has joined the ring, as it says itself.
+//! Readiness check of a dev node, based on its `CLUSTER INFO`.
 
 use super::certificates::Certificates;
 use crate::operator::status::Target;
 
-/// Whether the node on `port` of this machine serves a ring of at least `nodes` nodes; if not, why.
+/// Checks that the local node on `port` serves a ring of at least `nodes` nodes. The error says why it does
+/// not.
 pub(super) fn check(port: u16, tls: Option<&Certificates>, nodes: usize) -> Result<(), String> {
     let tls = tls.map(Certificates::as_client);
     let target = Target { host: "127.0.0.1".into(), port, user: None, password: None, tls };
@@ -12,7 +13,7 @@ pub(super) fn check(port: u16, tls: Option<&Certificates>, nodes: usize) -> Resu
             let text: String = redis::from_redis_value(answer).map_err(|error| error.to_string())?;
             is_formed(&text, nodes)
         }
-        // A password or the like: it answers, and more cannot be known without the password.
+        // The node responds but requires a password, so nothing more can be checked.
         Err(error) if error.to_string().contains("NOAUTH") => Ok(()),
         Err(error) => Err(error.to_string()),
     }
@@ -31,7 +32,7 @@ fn is_formed(cluster_info: &str, nodes: usize) -> Result<(), String> {
     if known < nodes {
         return Err(format!("it knows {known} of {nodes} nodes"));
     }
-    // Slots without a live majority: its links to the others are still being made.
+    // Slots lack a live majority while the node is still connecting to its peers.
     let waiting = field("cluster_slots_pfail");
     if waiting == "0" { Ok(()) } else { Err(format!("{waiting} slots have no majority yet")) }
 }

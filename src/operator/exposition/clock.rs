@@ -1,21 +1,21 @@
-//! What `/metrics` tells of clocks.
+//! Clock metrics.
 
 use super::{Families, PeerGauges, float};
 
-/// How this node's clock stands.
+/// The state of this node's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockGauges {
-    /// Whether the node goes by its own wall clock.
+    /// Whether the node trusts its own wall clock.
     pub agreed: bool,
-    /// What it adds to its wall clock to have the time, in microseconds.
+    /// The correction that the node adds to its wall clock, in microseconds.
     pub correction_us: i64,
-    /// How far it has stamped ahead of the time, in milliseconds.
+    /// How far the node's latest timestamp is ahead of the current time, in milliseconds.
     pub ahead_ms: u64,
-    /// Messages refused since their sender's clock was too far ahead.
+    /// Messages rejected because the sender's clock was too far ahead.
     pub refusals: u64,
 }
 
-/// Adds the families of this node.
+/// Adds the metrics of this node's clock.
 pub(super) fn add(out: &mut Families, clock: &ClockGauges) {
     let agreed = u64::from(clock.agreed);
     out.gauge("gyre_clock_agreed", "1 when the node goes by its own wall clock.", agreed);
@@ -40,7 +40,7 @@ pub(super) fn add_peers(out: &mut Families, peers: &[PeerGauges]) {
 }
 
 fn seconds(micros: i64) -> f64 {
-    // Exact enough for three centuries.
+    // An `f64` represents microseconds exactly for about three centuries.
     micros as f64 / 1e6
 }
 

@@ -1,4 +1,4 @@
-//! Metric families under construction, and their text.
+//! A builder for Prometheus metric families and their text encoding.
 
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 use prometheus::{Encoder, TextEncoder};
@@ -60,7 +60,7 @@ impl Families {
         self.family(name, help, MetricType::GAUGE, metrics.collect());
     }
 
-    /// Adds a family; one without series is left out, since the encoder refuses it.
+    /// Adds a family. One without series is skipped, because the encoder rejects it.
     pub(super) fn family(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
         if metrics.is_empty() {
             return;
@@ -93,7 +93,7 @@ pub(super) fn labelled(labels: Labels<'_>) -> Metric {
     Metric::from_label(labels.iter().map(pair).collect())
 }
 
-/// `value` as the format has it.
+/// Converts `value` to the format's sample type.
 #[expect(clippy::cast_precision_loss, reason = "the exposition format has floats only")]
 pub(super) fn float(value: u64) -> f64 {
     value as f64

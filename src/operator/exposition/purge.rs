@@ -1,10 +1,10 @@
-//! What `/metrics` tells of purging.
+//! Tombstone GC metrics.
 
 use gyre_cluster::purge::PurgeStatus;
 
 use super::Families;
 
-/// Adds the families. `horizon_seconds` is how old the least purge horizon of this node's slots is.
+/// Adds the metric families. `horizon_seconds` is the age of the lowest GC watermark among this node's slots.
 pub(super) fn add(out: &mut Families, status: &PurgeStatus, horizon_seconds: Option<u64>) {
     let (keys, rows) = (status.keys, status.rows);
     out.counter("gyre_purge_looked_at_total", "Keys that purging has looked at.", status.looked_at);

@@ -1,10 +1,11 @@
-//! What `/metrics` tells of repair.
+//! Anti-entropy metrics.
 
 use gyre_cluster::repair::{PairState, RepairStatus};
 
 use super::Families;
 
-/// Adds the families. `oldest_seconds` is how long ago the slot was compared that was not for longest.
+/// Adds the metric families. `oldest_seconds` is the time since the least recently repaired slot completed
+/// anti-entropy.
 pub(super) fn add(out: &mut Families, status: &RepairStatus, oldest_seconds: Option<u64>) {
     let totals = &status.totals;
     let ends =

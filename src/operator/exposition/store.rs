@@ -1,4 +1,4 @@
-//! What `/metrics` tells of the store: the row cache, RocksDB, Merkle trees and damaged files.
+//! Storage metrics: the row cache, RocksDB, Merkle trees and corruption.
 
 use gyre_storage::tree::TreeStats;
 use gyre_storage::{DamageStats, StoreStats};

@@ -1,4 +1,4 @@
-//! Why not everything came over.
+//! Import and export errors.
 
 use std::fmt::Display;
 use std::io;
@@ -9,26 +9,26 @@ use redis::RedisError;
 use super::UNFINISHED;
 use crate::operator::status::StatusError;
 
-/// Why not everything came over.
+/// The reason why an import or export failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The cluster cannot be reached, or takes nothing.
+    /// The cluster is unreachable or rejects writes.
     #[error("{0}. What was written stays; the command may run again")]
     Cluster(#[from] StatusError),
-    /// The server that has the keys cannot be reached, or refuses.
+    /// The source server is unreachable or returned an error.
     #[error("{name}: {reason}")]
     Server { name: String, reason: String },
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
-    /// A directory that is none of an append-only file.
+    /// The directory is not an append-only file directory: it has no manifest.
     #[error("{}: there is no file there that ends in .manifest; name a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
-    /// A manifest that lists no file, or has a line that names none.
+    /// The manifest lists no files, or has a malformed line.
     #[error("{}: this manifest is empty or damaged; nothing was imported", file.display())]
     BadManifest { file: PathBuf },
     #[error("{}: it has SWAPDB, which Gyre has not; import it after BGREWRITEAOF, or a dump.rdb", file.display())]
     Swaps { file: PathBuf },
-    /// Neither a URL nor a file.
+    /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. A server is named redis://HOST:PORT")]
     NoSource { name: String },
     /// The staging node failed before anything was copied from it.
@@ -44,7 +44,7 @@ pub enum ImportError {
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
-    /// All else came over.
+    /// Some keys or commands failed; all others were imported.
     #[error("{count} could not be brought over:\n  {examples}")]
     Incomplete { count: u64, examples: String },
 }
@@ -60,12 +60,12 @@ impl ImportError {
         ImportError::Staging { reason: error.to_string() }
     }
 
-    /// The same error with what it means for the cluster.
+    /// Adds a statement on the state of the cluster to the error.
     pub(super) fn unfinished(self) -> ImportError {
         ImportError::Unfinished { reason: self.into_reason() }
     }
 
-    /// The same error, if it came from writing to the staging node instead of the cluster.
+    /// Attributes a cluster error to the staging node, for writes that went there.
     pub(super) fn while_staging(self) -> ImportError {
         if let ImportError::Cluster(error) = self { ImportError::staging(error) } else { self }
     }

@@ -1,4 +1,4 @@
-//! `gyre export`: all keys as a dump file that `redis-server` loads.
+//! `gyre export`: writes all keys to an RDB file that `redis-server` can load.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
@@ -12,7 +12,7 @@ use super::server::{Expiries, TEMPLATE, databases, each_key, libraries};
 use super::{ImportError, Tally, bar, sink};
 use crate::operator::status::Target;
 
-/// Writes all keys and functions into the dump file at `path`, which is there only once it is whole.
+/// Writes all keys and functions to an RDB file, which appears at `path` only once it is complete.
 pub fn export(target: &Target, path: &Path) -> Result<(), ImportError> {
     let began = Instant::now();
     let mut part = path.as_os_str().to_owned();
@@ -23,7 +23,7 @@ pub fn export(target: &Target, path: &Path) -> Result<(), ImportError> {
         Ok(tally)
     });
     if written.is_err() {
-        // What went wrong is said; that there may be no file to remove is no matter.
+        // Best-effort cleanup: the file may not exist, and the original error is reported below.
         let _ = fs::remove_file(part);
     }
     println!("{} in {:.1} s", written?.text(), began.elapsed().as_secs_f64());
@@ -34,7 +34,7 @@ fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
     let name = format!("{}:{}", target.host, target.port);
     let mut connection = sink::connect(target)?;
     let io = ImportError::io(path);
-    // It has all keys: it is for its owner alone.
+    // Owner-only access: the file contains all keys.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = Writer::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
     for library in libraries(&mut connection).map_err(|error| target.error(&error))? {

@@ -1,4 +1,5 @@
-//! Dump files, and append-only files, which may begin with one. Those of Redis 7 are several in a directory, with one that lists them.
+//! Import from RDB files and append-only files, which may start with an RDB preamble. A Redis 7 append-only
+//! file is a directory of several files and a manifest.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -12,14 +13,15 @@ use super::sink::{Content, Sink, load_library};
 use super::{ImportError, Tally, bar};
 use crate::operator::status::Target;
 
-/// What one key or command may take of this process's memory.
+/// Memory limit for decoding one key or command.
 const KEY_BYTES_MAX: u64 = 4 << 30;
-/// So much of a file is read at once.
+/// Size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
 const TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
 
-/// Imports the file at `path`, or the files that the manifest in that directory lists. Nothing of a damaged file is written to `target`.
+/// Imports the file at `path`, or the files that the manifest in that directory lists. If a file is corrupt,
+/// nothing is written to `target`.
 pub(super) fn import(target: &Target, path: &Path, keeps: bool) -> Result<Tally, ImportError> {
     let files = if path.is_dir() { listed(path)? } else { vec![path.to_path_buf()] };
     let mut length = 0;
@@ -108,8 +110,8 @@ fn listed(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
     Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
 
-/// The current files of a manifest, whose lines are `file NAME seq NUMBER type b|i|h`; `h` is history. `None` if there are none, or if
-/// a line is damaged: skipping it would silently drop the writes in its file.
+/// The current files of a manifest, whose lines are `file NAME seq NUMBER type b|i|h`; `h` is history. `None`
+/// if there are none, or if a line is malformed: skipping it would silently drop the writes in its file.
 fn names_in(manifest: &str) -> Option<Vec<&str>> {
     let mut names = Vec::new();
     for line in manifest.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -147,7 +149,7 @@ fn import_dump<R: BufRead>(
 fn put(sink: &mut Sink, tally: &mut Tally, entry: &Entry, expiry: Option<u64>) -> Result<(), ImportError> {
     match &entry.value {
         Ok(Value::String(string)) => sink.put(entry.db, &entry.key, expiry, Content::String(string)),
-        // Redis passes over these, too.
+        // Redis skips empty collections too.
         Ok(value) if value.is_nothing() => Ok(()),
         Ok(value) => sink.put(entry.db, &entry.key, expiry, Content::Dumped(&dump(value))),
         Err(what) => {

@@ -1,8 +1,9 @@
-//! `gyre import` and `gyre export`: keys come over from Redis, and go back.
+//! `gyre import` and `gyre export`: migrate keys from Redis and back.
 //!
-//! Whatever the source is, the cluster receives only final values with their final deadlines, one atomic and idempotent write for each key
-//! ([`sink`]). An import that fails or is killed therefore leaves keys missing, never wrong, and running it again completes it. The commands
-//! of an append-only file are [replayed](replay) on a temporary [staging node](staging) to get those values.
+//! For every kind of source, the cluster receives only final values with their final deadlines, in one atomic
+//! and idempotent write per key ([`sink`]). An import that fails or is killed therefore leaves keys missing,
+//! never wrong, and running it again completes it. The commands of an append-only file are [replayed](replay)
+//! on a temporary [staging node](staging) to get those values.
 
 mod error;
 mod export;
@@ -36,15 +37,15 @@ const NOTICE: &str = "Importing. If no summary follows, keys are missing: run th
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
 
-/// What has become of keys and commands.
+/// Counts of imported, skipped and failed keys and commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     keys: u64,
-    /// Keys that were there already, and stay.
+    /// Keys that already existed and were left unchanged.
     pub kept: u64,
     commands: u64,
     failed: u64,
-    /// Some of what has failed, and why.
+    /// The first few failures, with their reasons.
     examples: Vec<String>,
     /// Database and name of keys that failed. A staging node may hold a partial value for them, which must not be copied.
     incomplete: HashSet<(u64, Vec<u8>)>,
@@ -75,7 +76,7 @@ impl Tally {
         self.examples.truncate(EXAMPLES_MAX);
     }
 
-    /// Fails if anything has.
+    /// Returns an error if any key or command failed.
     pub fn check(&self) -> Result<(), ImportError> {
         match self.failed {
             0 => Ok(()),
@@ -95,8 +96,8 @@ impl Tally {
     }
 }
 
-/// Brings all keys over from `source`: the URL of a server, a dump file, an append-only file, or the directory of one. With `keeps` a key that is
-/// there already stays what it is.
+/// Imports all keys from `source`: a server URL, an RDB file, an append-only file or its directory. With
+/// `keeps`, existing keys are not replaced.
 pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportError> {
     let began = Instant::now();
     let is_server = source.contains("://");
@@ -129,7 +130,7 @@ fn report_signals() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Shows on a terminal how far it is, by a `template`.
+/// Creates a progress bar from `template`. It is drawn only on a terminal.
 pub fn bar(length: u64, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
     ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))

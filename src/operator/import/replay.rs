@@ -42,7 +42,7 @@ pub(super) struct Replay {
     staging: Staging,
     /// The selected database.
     db: u64,
-    /// Commands that were not sent yet, encoded.
+    /// Encoded commands that have not been sent yet.
     packed: Vec<u8>,
     /// The same commands, each with its database.
     pending: Vec<(u64, OwnedArgs)>,
@@ -188,7 +188,7 @@ pub(super) fn postponed(at_ms: u64) -> u64 {
 
 /// The databases and names of the keys that the command `args` may change in database `db`.
 fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
-    // Of an unknown command, assume what holds for most: its first argument is its key.
+    // For an unknown command, assume the common case: the first argument is the key.
     let Some(command) = table::named(args) else { return Vec::from_iter(args.get(1).map(|key| (db, key))) };
     let keys = command.keys(args).filter(|(_, flags)| !flags.has("RO") || command.name == "xreadgroup");
     let keys = keys.map(|(index, _)| args.arg(index));
@@ -219,7 +219,7 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
 fn postpone_deadline(words: &mut [Vec<u8>]) {
     let [name, arguments @ ..] = words else { return };
     let postpone = |word: &mut Vec<u8>, unit_ms: u64| {
-        // A time before 1970 has passed, as has 0.
+        // A negative time is in the past, so treat it as 0.
         let at_ms = number(word).unwrap_or(0).saturating_mul(unit_ms);
         *word = (postponed(at_ms) / unit_ms).to_string().into_bytes();
     };

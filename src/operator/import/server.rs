@@ -1,6 +1,8 @@
-//! Keys of a running server: `SCAN`, and for each key `DUMP` and `PTTL`. Any Redis allows that, also where replicas are not let in.
+//! Import from a running server with `SCAN`, then `DUMP` and `PTTL` for each key. This works with any Redis,
+//! even one that does not allow replication.
 //!
-//! Each key comes as it is when it is read. What is changed or deleted afterwards is not looked at again.
+//! The result is not a point-in-time snapshot: each key is copied as it is when read, and later changes or
+//! deletes are not picked up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,25 +18,26 @@ use super::sink::{Content, Sink, TIMEOUT, load_library};
 use super::{ImportError, Tally, bar};
 use crate::operator::status::Target;
 
-/// A server that speaks no TLS waits for more of what it takes for a request.
+/// Connect timeout. A server without TLS treats a TLS handshake as an incomplete request, and waits
+/// indefinitely.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
-/// How many names are asked for at a time.
+/// The `COUNT` of each `SCAN`.
 const PAGE: usize = 1_000;
-/// How many values are asked for at first, and how long the answers should be together.
+/// The initial number of keys per pipeline. It then adapts so that the replies total about `ANSWER_BYTES`.
 const AHEAD: usize = 64;
 const ANSWER_BYTES: usize = 4 << 20;
-/// Longer strings go on as they came.
+/// Longer strings are not decoded, but forwarded as `DUMP` payloads.
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
 /// The progress bar for a copy of keys.
 pub(super) const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
-/// A key as a server has it.
+/// A key read from a server.
 pub(super) struct Key {
     pub(super) name: Vec<u8>,
     /// When it expires, as a Unix time in milliseconds.
     pub(super) expiry_ms: Option<u64>,
-    /// What `DUMP` answers.
+    /// The reply to `DUMP`.
     pub(super) payload: Vec<u8>,
 }
 
@@ -77,7 +80,7 @@ impl Expiries {
         }
     }
 
-    /// The Unix time in milliseconds from which a reply counts that has just arrived.
+    /// The Unix time in milliseconds to add to a just-received expiry reply to get an absolute deadline.
     fn origin_ms(self) -> u64 {
         match self {
             Expiries::Absolute => 0,
@@ -91,7 +94,7 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Brings all keys over from the server at `url`; from all of its cluster, if it is in one.
+/// Imports all keys from the server at `url`, or from all masters if it is part of a Redis Cluster.
 pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, ImportError> {
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
@@ -159,7 +162,8 @@ fn import_from(
     Ok(())
 }
 
-/// All databases, and about how many keys they have together. Gyre counts with a delay, so one without keys may have some.
+/// Returns all database numbers and the approximate total key count. Empty-looking databases are included,
+/// because Gyre's key counts lag.
 pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
     let (counts, mut databases) = (key_counts(connection)?, Vec::new());
     for db in 0.. {
@@ -188,7 +192,7 @@ fn key_counts(connection: &mut Connection) -> Result<BTreeMap<u64, u64>, RedisEr
     Ok(info.lines().filter_map(count).collect())
 }
 
-/// The masters of the cluster that the server at `address` is in; none if it is in none.
+/// The masters of the Redis Cluster that the server at `address` belongs to. Empty for a standalone server.
 fn masters(
     connection: &mut Connection,
     address: &ConnectionAddr,
@@ -198,7 +202,7 @@ fn masters(
         return Ok(BTreeSet::new());
     }
     let slots: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query(connection)?;
-    // First and last slot, then the nodes: the master is the first.
+    // Each entry has the first slot, the last slot, and then the nodes, master first.
     let master = |range: &Vec<Value>| {
         let node = range.get(2)?.as_sequence()?;
         let host = String::from_redis_value_ref(node.first()?).ok().filter(|host| !host.is_empty());
@@ -211,7 +215,7 @@ fn masters(
     Ok(slots.iter().filter_map(master).collect())
 }
 
-/// The sources of its libraries of functions. Older servers have none.
+/// The source code of the server's function libraries. Empty if the server is too old to support functions.
 pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, RedisError> {
     let all = match redis::cmd("FUNCTION").arg("LIST").arg("WITHCODE").query::<Vec<Value>>(connection) {
         Err(error) if error.detail().is_some_and(|text| text.starts_with("unknown command")) => Vec::new(),
@@ -226,7 +230,7 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
     Ok(all.iter().filter_map(code).collect())
 }
 
-/// Calls `take` with each key of database `db`, and shows on `bar` how many there were. `name` is the server's, for errors.
+/// Calls `take` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
 pub(super) fn each_key(
     connection: &mut Connection,
     name: &str,
@@ -245,7 +249,7 @@ pub(super) fn each_key(
         for name in &names {
             pipe.cmd("DUMP").arg(name).cmd(expiries.command()).arg(name);
         }
-        // With the last keys of a page the next page is asked for.
+        // Pipeline the next `SCAN` with the last keys of the current page.
         let turns = later.is_empty() && next != 0;
         if turns {
             pipe.cmd("SCAN").arg(next).arg("COUNT").arg(PAGE);
@@ -258,7 +262,7 @@ pub(super) fn each_key(
         for name in names {
             let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
             bar.inc(1);
-            // Else it is gone meanwhile.
+            // Skip a key that was deleted since the `SCAN`.
             if let (Some(Value::BulkString(payload)), Some(Value::Int(ttl @ -1..))) = (payload, ttl) {
                 bytes += payload.len();
                 let expiry_ms = u64::try_from(ttl).ok().map(|ms| origin_ms.saturating_add(ms));

@@ -1,7 +1,7 @@
-//! Writes keys into the cluster, many at once over several connections.
+//! Writes keys to the cluster in pipelined batches over several connections.
 //!
-//! Strings are written by `SET`, which is quickest, all else by `RESTORE`. Both may run twice. So what the cluster could not do just then is done
-//! again, and so is all that a lost connection leaves open.
+//! Strings are written with `SET`, which is fastest, and all other types with `RESTORE`. Both are idempotent,
+//! so a batch is retried after a transient error or a lost connection.
 
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,20 +14,20 @@ use super::{ImportError, Tally};
 use crate::operator::status::{StatusError, Target};
 
 const CONNECTIONS: usize = 8;
-/// What goes in one piece.
+/// Limits of one batch.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
-/// How often a batch is tried, with a longer pause each time: a minute in all.
+/// Maximum attempts per batch, with linear backoff: 45 seconds of pauses in total.
 const TRIES: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long an answer may take: a large collection needs a while.
+/// Timeout of a reply. Restoring a large collection is slow.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a key has.
+/// The value of a key.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Content<'a> {
     String(&'a [u8]),
-    /// As `DUMP` answers it.
+    /// A `DUMP` payload.
     Dumped(&'a [u8]),
 }
 
@@ -48,9 +48,9 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Opens the connections. With `keeps` a key that is there already stays what it is.
+    /// Opens the connections. With `keeps`, existing keys are not replaced.
     pub fn open(target: &Target, keeps: bool) -> Result<Sink, ImportError> {
-        // Who reads waits for those who write.
+        // The bounded queue applies backpressure to the reader.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
         let (batches, tally) = (Arc::new(Mutex::new(batches)), Arc::default());
         let mut writers = Vec::new();
@@ -73,7 +73,7 @@ impl Sink {
         self.send(db, key, &command(key, expiry_ms, content, self.keeps))
     }
 
-    /// Has `command` run in database `db`, perhaps twice. It writes `key`.
+    /// Queues `command`, which writes `key` in database `db`. It may be executed more than once.
     pub fn send(&mut self, db: u64, key: &[u8], command: &Cmd) -> Result<(), ImportError> {
         let is_full = self.batch.keys.len() >= BATCH_KEYS || self.batch.commands.len() >= BATCH_BYTES;
         if is_full || self.batch.db != db {
@@ -100,10 +100,10 @@ impl Sink {
         Ok(())
     }
 
-    /// Waits until all is written.
+    /// Waits until all queued writes have completed.
     pub fn finish(mut self) -> Result<Tally, ImportError> {
         self.flush()?;
-        // Without a sender the writers end.
+        // Dropping the sender stops the writer threads.
         self.queue = mpsc::sync_channel(0).0;
         self.join()?;
         Ok(std::mem::take(&mut lock(&self.tally)))
@@ -144,7 +144,7 @@ fn command(key: &[u8], expiry_ms: Option<u64>, content: Content<'_>, keeps: bool
     }
 }
 
-/// Connects for commands that may take long.
+/// Connects with timeouts long enough for slow commands.
 pub fn connect(target: &Target) -> Result<redis::Connection, StatusError> {
     let connection = target.connect()?;
     let patient = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
@@ -164,7 +164,7 @@ pub(super) fn load_library(target: &Target, source: &[u8], tally: &mut Tally) ->
     Ok(())
 }
 
-/// One of the connections.
+/// A writer thread's connection.
 struct Writer {
     target: Target,
     connection: redis::Connection,
@@ -187,7 +187,8 @@ impl Writer {
         }
     }
 
-    /// The replies to so many `commands`. Fails if they should be tried again.
+    /// Sends `count` pipelined `commands` and returns their replies. An error means that they should be
+    /// retried.
     fn ask(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, StatusError> {
         let replies = self.connection.req_packed_commands(commands, 0, count);
         let replies = replies.map_err(|error| self.target.error(&error))?;
@@ -201,13 +202,14 @@ impl Writer {
         Ok(replies)
     }
 
-    /// Fails if the batch should be tried again.
+    /// Writes one batch. An error means that it should be retried.
     fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), StatusError> {
         // After a timeout the old connection may hold half a request, or late replies that would be taken for new ones.
         if is_retry {
             self.connection = connect(&self.target)?;
         }
-        // By itself: if it is refused, what follows would go to another database.
+        // Send SELECT separately: if it were rejected in the pipeline, the following commands would go to the
+        // wrong database.
         let selected = self.ask(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
         if let Some(Value::ServerError(error)) = selected.first() {
             let why = format!("database {}: {}", batch.db, text(error));
@@ -228,13 +230,13 @@ impl Writer {
     }
 }
 
-/// Whether the same would come of it at any other time.
+/// Whether the error is permanent, so that a retry would fail in the same way.
 pub(super) fn is_about_key(error: &ServerError) -> bool {
     let may_pass = error.details().is_some_and(|details| details.contains("try again"));
     matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE") && !may_pass
 }
 
-/// An error in the words of the server.
+/// The server's error message.
 pub(super) fn text(error: &ServerError) -> String {
     error.details().unwrap_or(error.code()).to_string()
 }

@@ -1,4 +1,4 @@
-//! `gyre hot`: what all nodes answer to `GYRE HOTKEYS`, added up.
+//! `gyre hot`: sums the `GYRE HOTKEYS` replies of all nodes.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json as object};
 
 use super::{StatusError, Target, field, json, print, table};
 
-/// Prints the keys that are asked for most, in the whole cluster.
+/// Prints the most frequently accessed keys in the cluster.
 pub fn hot(target: &Target, as_json: bool) -> Result<(), StatusError> {
     let mut keys: HashMap<(String, u64), [u64; 3]> = HashMap::new();
     for node in target.everybody()? {

@@ -1,4 +1,4 @@
-//! `gyre repair`: has nodes compared and made equal, and shows how far they are.
+//! `gyre repair`: triggers anti-entropy and shows its progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
@@ -10,23 +10,24 @@ use serde_json::Value as Json;
 
 use super::{StatusError, Target, field, json, print, table};
 
-/// How often the nodes are asked how far they are.
+/// Interval at which the nodes are polled for progress.
 const POLL: Duration = Duration::from_millis(300);
-/// How often in a row they must be done: what one node has told the other a moment ago shows at the next look.
+/// Number of consecutive idle polls that count as done. Work that one node has just requested from another
+/// appears only at the next poll.
 const DONE_POLLS: u32 = 3;
 
-/// What to compare.
+/// The data to repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// What the node keeps, with all who keep the same.
+    /// The target node's slots, against all their other replicas.
     Node,
     Slot(u16),
-    /// Everything.
+    /// All slots on all nodes.
     All,
 }
 
-/// Has slots compared, and waits until that is done; then prints how it stands. Fails if it could not be done with a replica
-/// that is down.
+/// Starts a repair, waits for it to finish, and prints the repair status. Fails if a replica was down and
+/// could not be repaired.
 pub fn run(target: &Target, scope: Scope, as_json: bool) -> Result<(), StatusError> {
     let slot;
     let words: &[&str] = match scope {
@@ -60,17 +61,17 @@ pub fn run(target: &Target, scope: Scope, as_json: bool) -> Result<(), StatusErr
     Err(StatusError::NotCompared { down: down.into_iter().collect::<Vec<_>>().join(", ") })
 }
 
-/// The replicas that are down, by address.
+/// Addresses of the replicas that are down.
 fn peers_down(status: &Json) -> impl Iterator<Item = String> {
     peers(status).iter().filter(|peer| field(peer, "state") == "down").map(|peer| field(peer, "address"))
 }
 
-/// Prints how it stands.
+/// Prints the repair status.
 pub fn status(target: &Target, as_json: bool) -> Result<(), StatusError> {
     print(&json(&target.ask(&["GYRE", "REPAIR", "STATUS"])?), as_json, text)
 }
 
-/// A progress bar for each exchange.
+/// One progress bar per anti-entropy session.
 struct Bars {
     all: Option<MultiProgress>,
     bars: BTreeMap<(String, String), ProgressBar>,
@@ -81,7 +82,7 @@ impl Bars {
         Bars { all: is_shown.then(MultiProgress::new), bars: BTreeMap::new() }
     }
 
-    /// Shows what a node says. Answers whether it has something to do yet.
+    /// Updates the bars from one node's status. Returns whether the node has running or waiting sessions.
     fn show(&mut self, status: &Json) -> bool {
         let node = field(status, "node");
         let mut is_busy = false;
@@ -170,7 +171,7 @@ fn count(object: &Json, name: &str) -> u64 {
     object.get(name).and_then(Json::as_u64).unwrap_or(0)
 }
 
-/// The part of a node's id that tells it from others.
+/// An abbreviated node ID.
 fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
@@ -200,7 +201,7 @@ mod tests {
         assert!(super::text(&json!({"peers": []})).contains("Nobody else"));
     }
 
-    /// A terminal that keeps what is written to it.
+    /// A fake terminal that records its output.
     #[derive(Clone, Debug, Default)]
     struct Terminal(Arc<Mutex<String>>);
 

@@ -1,4 +1,4 @@
-//! `gyre top`: what a node answers to `GYRE OVERVIEW`, live in a terminal.
+//! `gyre top`: a live terminal view of `GYRE OVERVIEW`.
 
 use std::io::{self, IsTerminal};
 use std::sync::mpsc::{self, Receiver};
@@ -21,14 +21,14 @@ use crate::client::seeing::overview::{NodeView, Overview};
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const DRAW_EVERY: Duration = Duration::from_millis(250);
 
-/// Shows the cluster until its user has seen enough. Without a terminal it prints JSON, once.
+/// Shows the cluster until the user quits. Without a terminal, prints one JSON snapshot.
 pub fn top(target: &Target, as_json: bool) -> Result<(), StatusError> {
     let mut kept = None;
     if as_json || !io::stdout().is_terminal() {
         return print(&ask(target, &mut kept)?, true, ToString::to_string);
     }
     let (first, target, (sender, answers)) = (ask(target, &mut kept)?, target.clone(), mpsc::sync_channel(1));
-    // Keys work while a node keeps us waiting.
+    // Poll on another thread, so that a slow node does not block keyboard input.
     thread::spawn(move || {
         while sender.send(ask(&target, &mut kept)).is_ok() {
             thread::sleep(ASK_EVERY);
@@ -39,7 +39,7 @@ pub fn top(target: &Target, as_json: bool) -> Result<(), StatusError> {
     Ok(ended?)
 }
 
-/// Asks by the connection that is `kept` as long as it works.
+/// Fetches the overview, reusing the connection `kept` until it fails.
 fn ask<T: DeserializeOwned>(target: &Target, kept: &mut Option<redis::Connection>) -> Result<T, StatusError> {
     let mut connection = kept.take().map_or_else(|| target.connect(), Ok)?;
     let text = redis::cmd("GYRE").arg("OVERVIEW").query::<String>(&mut connection);
@@ -146,7 +146,8 @@ fn node(NodeView { address, state, filled_percent, traffic, load, .. }: &NodeVie
     row
 }
 
-/// Names to the left, figures to the right. Names may be cut; figures never are: columns beyond `width` are left out.
+/// A table with left-aligned names and right-aligned numbers. Names may be truncated, but numbers never are:
+/// columns that exceed `width` are omitted.
 fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -> Table<'static> {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let rows: Vec<_> = rows.collect();

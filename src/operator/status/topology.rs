@@ -1,4 +1,4 @@
-//! `gyre topology`, `decommission`, `remove` and `set`: orders for the ring, and how it changes.
+//! `gyre topology`, `decommission`, `remove` and `set`: request ring transitions and show their progress.
 
 use std::io::{self, IsTerminal};
 use std::thread;
@@ -9,20 +9,21 @@ use serde_json::Value as Json;
 
 use super::{StatusError, Target, field, json, print, table};
 
-/// How often the node is asked how far the ring is.
+/// Interval at which the node is polled for progress.
 const POLL: Duration = Duration::from_millis(500);
-/// So often in a row nothing must be left to do: five seconds, as a node that has just been started is not known yet.
+/// Number of consecutive idle polls that count as done: five seconds, because a node that has just started
+/// may not be known yet.
 const DONE_POLLS: u32 = 10;
 
-/// How an answer is shown.
+/// Output options.
 #[derive(Clone, Copy, Debug)]
 pub struct Output {
     pub as_json: bool,
-    /// Only once the ring is as it is wanted.
+    /// Wait until the ring transition has completed.
     pub waits: bool,
 }
 
-/// Prints how the ring changes.
+/// Prints the state of the ring transition.
 pub fn show(target: &Target, Output { as_json, waits }: Output) -> Result<(), StatusError> {
     if waits {
         follow(target)?;
@@ -30,8 +31,8 @@ pub fn show(target: &Target, Output { as_json, waits }: Output) -> Result<(), St
     print(&json(&target.ask(&["GYRE", "TOPOLOGY"])?), as_json, text)
 }
 
-/// Gives an order, `words` after `GYRE TOPOLOGY`. On a terminal it shows how far that is, until it is done: to end it earlier
-/// changes nothing.
+/// Sends `GYRE TOPOLOGY` with the arguments `words`. On a terminal, shows progress until the transition
+/// completes; interrupting the command does not cancel the transition.
 pub fn order(target: &Target, words: &[&str], output: Output) -> Result<(), StatusError> {
     let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(words).copied().collect();
     target.ask(&command)?;
@@ -55,7 +56,7 @@ fn follow(target: &Target) -> Result<(), StatusError> {
     Ok(())
 }
 
-/// How far the node is that has most to do yet.
+/// The progress of the node that is furthest behind, in percent.
 fn percent(status: &Json) -> u64 {
     nodes(status).iter().filter_map(|node| node.get("percent")?.as_u64()).min().unwrap_or(100)
 }

@@ -1,5 +1,5 @@
-//! Keeping this worker's link to every member alive. Seeds are dialled until the cluster has formed, and whenever a member is
-//! missing: it may have a new address, which somebody at a seed knows.
+//! Maintains this worker's outbound link to every member. Seeds are dialed until the cluster has
+//! bootstrapped, and whenever a member is unreachable: it may have a new address that a seed knows.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -21,21 +21,21 @@ use crate::worker::links::greet::{self, GreetError};
 use crate::worker::links::receive::{Direction, read_frames};
 
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
-/// How long to wait before the first try after a failure; doubles up to [`RETRY_MAX`].
+/// Initial reconnect delay, which doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// Whom a task dials.
+/// The destination of a dial task.
 pub enum Target {
-    /// A seed, by its place in the settings.
+    /// A seed, by its index in the settings.
     Seed(usize),
-    /// A member, by the address in the topology document.
+    /// A member, at its address in the topology.
     Member(NodeId),
-    /// A fresh node that a seed knows, by the address it gave.
+    /// A new node discovered through a seed, at the address that it advertised.
     Fresh(NodeId, String),
 }
 
-/// Begins to dial members that `worker` does not dial yet.
+/// Spawns a dial task for each member that `worker` does not dial yet.
 pub(super) fn members(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
@@ -46,14 +46,14 @@ pub(super) fn members(worker: &Rc<Worker>) {
     }
 }
 
-/// Keeps a link to `target` for as long as it is wanted.
+/// Keeps a link to `target` open, reconnecting for as long as the target is needed.
 pub async fn keep(worker: Rc<Worker>, target: Target) {
     let mut retry = RETRY_MIN;
     let mut last_error = String::new();
-    // Whom the seed has led to.
+    // The node that was found at the seed's address.
     let mut leads_to = None;
     if matches!(target, Target::Seed(_)) && worker.node().has_formed() {
-        // Most likely its members are where they were.
+        // Try the members first: their addresses are most likely unchanged.
         tokio::time::sleep(RETRY_MAX).await;
     }
     while let Some(address) = address(&worker, &target) {
@@ -64,7 +64,8 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
         let is_needless = match target {
             Target::Member(id) | Target::Fresh(id, _) => is_linked(id),
             Target::Seed(_) => {
-                // Also where nobody is missing each is asked once: another process of this very node may be there.
+                // Dial each seed once even if all members are connected: another process with this node's ID
+                // may be running there.
                 let is_known = leads_to.is_some_and(|id| is_linked(id) || !is_any_missing(&worker));
                 worker.node().has_formed() && is_known
             }
@@ -80,7 +81,7 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
                     return;
                 }
                 Err(error) => {
-                    // Once for each new reason, not once for each try.
+                    // Log each new error once, not on every attempt.
                     let text = error.to_string();
                     if text != last_error {
                         tracing::info!(address, error = %text, "no link to a peer yet, trying on");
@@ -97,7 +98,8 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
     }
 }
 
-/// Waits before the next try: `at_most` long, or until the peer greets us, which it does as soon as it is back.
+/// Waits before the next attempt: for `at_most`, or until the peer connects to this node, which it does as
+/// soon as it is back.
 async fn pause(worker: &Worker, target: &Target, at_most: Duration) {
     let greetings = || match target {
         Target::Member(id) | Target::Fresh(id, _) => worker.node().peers.greetings(*id),
@@ -111,14 +113,14 @@ async fn pause(worker: &Worker, target: &Target, at_most: Duration) {
     }
 }
 
-/// Whether this worker has no link to some member.
+/// Whether any member lacks a link from this worker.
 fn is_any_missing(worker: &Worker) -> bool {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return false };
     topology.present().any(|member| member.id != worker.node().id && !worker.is_connected(member.id))
 }
 
-/// Where to find `target`; `None` once it is not to be dialled any more.
+/// The current address of `target`, or `None` once it should no longer be dialed.
 fn address(worker: &Worker, target: &Target) -> Option<String> {
     let node = worker.node();
     match target {
@@ -132,7 +134,7 @@ fn address(worker: &Worker, target: &Target) -> Option<String> {
     }
 }
 
-/// Opens a connection, encrypted if links between nodes are to be.
+/// Opens a connection, with TLS if `tls-cluster` is on.
 async fn open(worker: &Worker, address: &str) -> Result<Stream, GreetError> {
     let connecting = TcpStream::connect(address);
     let socket =
@@ -147,7 +149,7 @@ async fn open(worker: &Worker, address: &str) -> Result<Stream, GreetError> {
     Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
 }
 
-/// Connects, greets, and reads answers until the link ends.
+/// Connects, performs the handshake, and reads from the link until it closes.
 async fn connect(worker: &Rc<Worker>, address: &str, target: &Target) -> Result<(), GreetError> {
     let mut stream = open(worker, address).await?;
     let may_be_known = matches!(target, Target::Seed(_)) && worker.node().has_formed();
@@ -164,7 +166,7 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &Target) -> Result<
     let link = Link::to(&peer, write, &worker.node().peers);
     let number = worker.step(|turn| {
         if turn.shell.outboxes.connect(Rc::clone(&link)) {
-            // The answers that were to come by the older link are lost.
+            // Replies outstanding on the replaced link are lost.
             turn.core.peer_down(turn.shell, turn.now, id);
         }
         turn.core.peer_up(turn.shell, id);

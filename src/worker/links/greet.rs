@@ -1,4 +1,4 @@
-//! The handshake on a fresh connection: the pure [`Handshake`] and the socket under it.
+//! The peer handshake: drives the pure [`Handshake`] state machine over a socket.
 
 use std::io;
 use std::rc::Rc;
@@ -19,35 +19,37 @@ use crate::worker::links::{owner, seat};
 use crate::worker::node::Node;
 use crate::worker::turn::blocking;
 
-/// How long the other side may take for the whole handshake.
+/// Timeout of the whole handshake.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Why no link came about.
+/// The reason why a peer connection was not established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GreetError {
-    /// The other side is not one to talk to.
+    /// The handshake protocol rejected the other side.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The other side was away for too long, and has not emptied itself yet: nothing of it may be taken.
+    /// The peer is an expired member that has not yet discarded its data, so none of its data may be
+    /// accepted.
     #[error(
         "the peer was away for longer than tombstone-grace and must rejoin empty: what it holds is refused"
     )]
     Lapsed,
-    /// Another process of the peer's id has links and does not answer: the peer may be its successor, or a copy.
+    /// Another process with the peer's ID is connected but unresponsive. The peer may be its successor or a
+    /// duplicate.
     #[error("another process of its id has not ended yet, as far as is known")]
     Seated,
-    /// Another process of the peer's id lives.
+    /// Another process with the peer's ID is alive.
     #[error(
         "a second process of a node that lives is told to end: its data directory is a copy of that node's"
     )]
     Second,
-    /// There is a link to that node already, and another is not wanted.
+    /// A link to that node already exists, so this one is redundant.
     #[error("there is a link to node {0} already")]
     Linked(NodeId),
-    /// The cluster has met a later start of this node than its directory knows.
+    /// The cluster has seen an incarnation of this node that its data directory has no record of.
     #[error("this node runs on an older copy of its data directory")]
     OldCopy,
-    /// The peer has proven nothing, and could bypass the ACL users.
+    /// The peer is unauthenticated, and could bypass the ACL.
     #[error(
         "the peer runs as another Unix user and has proven no secret: set the same \
          cluster-secret on all nodes"
@@ -56,12 +58,12 @@ pub(super) enum GreetError {
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
-    /// The other side kept silent.
+    /// The other side timed out.
     #[error("the peer did not finish the handshake in {} s", HANDSHAKE_TIME_MAX.as_secs())]
     Silent,
 }
 
-/// What this node says of itself to every peer.
+/// The identity that this node presents to its peers.
 pub(super) fn identity(node: &Node) -> Identity {
     Identity {
         cluster_name: node.config.load().cluster_name.clone(),
@@ -74,8 +76,8 @@ pub(super) fn identity(node: &Node) -> Identity {
     }
 }
 
-/// Greets on a connection that this node has opened. Answers the peer and the bytes that came after its handshake. Breaks it off
-/// if it leads to a node that `is_needless`.
+/// Performs the handshake on an outbound connection. Returns the peer and the bytes received after the
+/// handshake. Aborts if the remote node satisfies `is_needless`.
 pub(super) async fn dialled(
     stream: &mut Stream,
     worker: &Rc<Worker>,
@@ -88,14 +90,14 @@ pub(super) async fn dialled(
     if seat::is_taken(worker, &peer).await? {
         return Err(GreetError::Second);
     }
-    // Before anything is asked or answered.
+    // Must be checked before any request or reply is exchanged.
     if !seat::is_known(node, peer.knows).await {
         return Err(GreetError::OldCopy);
     }
     Ok((peer, rest))
 }
 
-/// Greets on a connection that this node has accepted.
+/// Performs the handshake on an inbound connection.
 pub(super) async fn accepted(
     stream: &mut Stream,
     worker: &Rc<Worker>,
@@ -119,7 +121,7 @@ pub(super) async fn accepted(
     Ok((peer, rest))
 }
 
-/// Gives a part of the greeting up that takes too long.
+/// Applies the handshake timeout to `greeting`.
 pub(super) async fn bounded<T>(
     greeting: impl Future<Output = Result<T, GreetError>>,
 ) -> Result<T, GreetError> {
@@ -144,7 +146,7 @@ async fn run(
         if let Some(id) = handshake.met().filter(|id| is_needless(*id)) {
             return Err(GreetError::Linked(id));
         }
-        // Also a refusal is told.
+        // Send the output even on failure, so that the peer learns why it was rejected.
         send(stream, &out).await?;
         out.clear();
         if let Err(taken @ HandshakeError::Taken { .. }) = &progress {
@@ -159,7 +161,7 @@ async fn run(
     }
 }
 
-/// Rejects a peer that has proven no secret, unless it could access all data anyway.
+/// Rejects an unauthenticated peer, unless it could access all data anyway.
 async fn check_owner(stream: &Stream, node: &Node) -> Result<(), GreetError> {
     let config = node.config.load_full();
     let has_proof = config.are_peers_proven() || !config.peer_secret().is_empty();

@@ -1,9 +1,9 @@
-//! A worker's links: one to its [partner](gyre_cluster::handshake::partner) on every other node, and those that other nodes'
-//! workers make to it.
+//! A worker's peer connections: one outbound link to its [partner](gyre_cluster::handshake::partner) on every
+//! other node, and the inbound links from other nodes' workers.
 //!
-//! A link carries requests one way and answers the other. The side that dials asks; so two nodes of two workers each have four
-//! links between them, and no worker ever hands a request to another. The first worker's links carry what the control planes
-//! say to each other, and nothing else.
+//! The side that dials sends the requests. Two nodes with two workers each therefore have four links between
+//! them, and no worker hands a request to another. Replies use the replier's outbound link to the same worker
+//! if it has one, or else the link of the request. Worker 0's links carry only control plane traffic.
 
 pub mod dial;
 mod greet;
@@ -19,8 +19,8 @@ use crate::worker::Worker;
 pub use dial::{Target, keep};
 pub use receive::accept;
 
-/// The topology document has changed: dials new members, and closes links to processes that are over as it says, since their
-/// node has started again or its data has lapsed.
+/// Handles a topology change: dials new members, and closes links to processes that are obsolete because
+/// their node has restarted or expired.
 pub fn topology_changed(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };

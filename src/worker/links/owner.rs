@@ -1,8 +1,8 @@
-//! Which Unix user owns the other end of a loopback connection.
+//! Finds the Unix user that owns the other end of a loopback connection.
 //!
-//! Without a shared secret the peer port is bound to loopback, but any local process can reach it. A process of the
-//! node's own user gains nothing by that, because it can read the data directory. Processes of other users are
-//! rejected unless the node knows that clients without credentials may do everything.
+//! Without a shared secret the peer port is bound to loopback, but any local process can reach it. A process
+//! of the node's own user gains nothing by that, because it can read the data directory. Processes of other
+//! users are rejected unless the node knows that clients without credentials may do everything.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use procfs::net::{TcpNetEntry, TcpState};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// What the kernel knows about a TCP socket.
+/// The kernel's information on a TCP socket.
 #[derive(Debug, PartialEq, Eq)]
 struct SocketInfo {
     uid: u32,
@@ -75,7 +75,7 @@ fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> 
     Ok(SocketInfo { uid: u32::from_ne_bytes([uid_0, uid_1, uid_2, uid_3]), is_open })
 }
 
-/// The same for a kernel without sock_diag. It takes time in proportion to the number of sockets on the machine.
+/// Fallback for kernels without sock_diag. Takes time proportional to the number of sockets on the machine.
 fn search_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
     let is_wanted = |entry: &TcpNetEntry| {
         [entry.local_address, entry.remote_address].map(canonical) == [source, destination]

@@ -1,4 +1,4 @@
-//! Reading a link, ours or a peer's, until it ends.
+//! The receive side of inbound and outbound peer connections: reads frames and dispatches messages.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -28,9 +28,9 @@ use crate::worker::node::wall_us;
 use crate::worker::shell::Pace;
 use crate::worker::{Turn, Worker};
 
-/// What a read asks for at least.
+/// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
-/// How long a peer whose data has lapsed is listened to.
+/// How long the connection of an expired member is kept open.
 const INFORM_TIME_MAX: Duration = Duration::from_secs(1);
 
 thread_local! {
@@ -38,19 +38,21 @@ thread_local! {
     static OTHER_USER_LINES: RefCell<Pace> = RefCell::default();
 }
 
-/// Which way a link was made.
+/// The direction in which a link was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// By us, under this number: what we say. They answer by it only as long as they have no link of their own to us.
+    /// Outbound, with this ID. Carries this node's messages. The peer replies on it only while it has no
+    /// outbound link of its own.
     Ours(LinkId),
-    /// By the peer, under this number: what they say, questions and answers.
+    /// Inbound, with this ID. Carries the peer's requests and replies.
     Theirs(LinkId),
-    /// By a peer whose data has lapsed: nothing is taken of it but its topology document.
+    /// Inbound from an expired member. Only its topology is accepted.
     Lapsed,
 }
 
-/// Greets a peer that has connected, and hands the link to the partner of the worker that holds its other end. For the worker
-/// with the control plane: who is slow to greet keeps no client waiting. `counted` is held until then.
+/// Performs the handshake on an inbound connection, and hands the link to the partner of the remote worker.
+/// Runs on the control plane's worker, so that a slow handshake delays no client. `counted` is held until the
+/// handshake is over.
 pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
     let worker = Rc::clone(worker);
     spawn_local(async move {
@@ -83,7 +85,7 @@ pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
     });
 }
 
-/// Answers what a peer asks until it closes its link.
+/// Serves a peer's requests until it closes the link.
 async fn serve(worker: Rc<Worker>, stream: Moving, peer: Peer, rest: BytesMut) {
     let Ok(stream) = stream.arrive() else { return };
     let (read, write) = stream.split();
@@ -92,7 +94,7 @@ async fn serve(worker: Rc<Worker>, stream: Moving, peer: Peer, rest: BytesMut) {
     let id = worker.step(|turn| turn.shell.outboxes.number(Rc::clone(&link)));
     let reason = read_frames(&worker, read, rest, &peer, Direction::Theirs(id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "a peer's link has ended");
-    // Whoever was refused for its clock learns what ours is.
+    // Flush first, so that a peer rejected for clock skew still learns this node's clock.
     link.flush();
     link.close();
     worker.clients().link_closed(&worker, id);
@@ -100,14 +102,15 @@ async fn serve(worker: Rc<Worker>, stream: Moving, peer: Peer, rest: BytesMut) {
         turn.shell.outboxes.forget(id);
         turn.core.link_closed(id);
         if turn.shell.outboxes.is_answered_by(&link) {
-            // Our own link is still there, but the answers that were to come by this one are lost.
+            // The outbound link is still open, but the replies expected on this link are lost.
             turn.core.peer_down(turn.shell, turn.now, from);
             turn.core.peer_up(turn.shell, from);
         }
     });
 }
 
-/// Tells a peer that was away for too long the document that says so, and hears whether it has emptied itself.
+/// Sends an expired member the topology that marks it as expired, and listens for a topology showing that it
+/// has rejoined empty.
 async fn inform(worker: &Rc<Worker>, stream: Stream, peer: &Peer, rest: BytesMut) {
     let from = peer.identity.node;
     tracing::warn!(
@@ -122,12 +125,12 @@ async fn inform(worker: &Rc<Worker>, stream: Stream, peer: &Peer, rest: BytesMut
         link.flush();
     }
     let reading = read_frames(worker, read, rest, peer, Direction::Lapsed);
-    // Then it tries again, whatever it has become.
+    // The peer reconnects afterward, whatever its state.
     let _ = tokio::time::timeout(INFORM_TIME_MAX, reading).await;
     link.close();
 }
 
-/// Hands every message on the link to whom it is for. Answers why the link ended.
+/// Dispatches each message on the link until it closes. Returns the reason why it closed.
 pub async fn read_frames(
     worker: &Rc<Worker>,
     mut read: Reader,
@@ -163,7 +166,8 @@ pub async fn read_frames(
     }
 }
 
-/// Takes all whole frames in `buffer`. Answers how many bytes that were, and how many the next frame needs.
+/// Processes all complete frames in `buffer`. Returns the bytes consumed, and the bytes that the next frame
+/// needs.
 fn take_frames(
     turn: &mut Turn<'_>,
     reassembler: &mut Reassembler,
@@ -207,7 +211,7 @@ fn take_frames(
     }
 }
 
-/// Takes up to [`TOUCHED_MAX`] messages.
+/// Processes a batch of up to [`TOUCHED_MAX`] messages.
 fn take_messages(
     turn: &mut Turn<'_>,
     arrived: &[Incoming<'_>],
@@ -275,14 +279,14 @@ fn take_message(
                     && record.is_plain()
                     && record.encoded().len() >= LONG_BYTES
                 {
-                    // What is stored of it need not be copied once more.
+                    // Share the record's buffer, so that storing it needs no further copy.
                     turn.shell.outboxes.operands.lend(Bytes::from_owner(record.clone()));
                 }
                 turn.core.receive(turn.shell, turn.now, from, link, message);
             }
             Direction::Lapsed => {}
         },
-        // From a peer that is newer than this node, during a rolling upgrade.
+        // Sent by a newer peer during a rolling upgrade.
         Err(DecodeError::UnknownKind { .. }) => {}
         Err(error) => return Err(error.to_string()),
     }
@@ -303,7 +307,8 @@ fn is_for_control_plane(message: &Message<'_>) -> bool {
     )
 }
 
-/// What a peer whose data has lapsed says: only its document counts. It ends the link if the peer has emptied itself.
+/// Handles a message from an expired member, ignoring everything but its topology. Closes the link once the
+/// member has rejoined empty.
 fn take_document(
     turn: &mut Turn<'_>,
     incoming: &Incoming<'_>,
@@ -322,8 +327,8 @@ fn take_document(
     }
 }
 
-/// A question for this node's clock, or the answer to one: whose clock is wrong shows only if these pass whatever the clocks
-/// are.
+/// Handles a clock probe or its reply. These bypass the drift check, because they are needed to determine
+/// which clock is wrong.
 fn take_clock_message(
     turn: &mut Turn<'_>,
     incoming: &Incoming<'_>,

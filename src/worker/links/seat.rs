@@ -1,9 +1,11 @@
-//! One process of each node: who asks for a seat in which another one sits is turned away.
+//! Identity fencing: admits only one process per node ID.
 //!
-//! A peer that greets may be a second process of a node that this one has links to, because its data directory was copied.
-//! Or it is the same node, started again, and that the links are dead has not shown yet. So the process at their other end
-//! is asked something: a directory is in use by one process at a time, so whoever answers a question that was asked after the
-//! other greeted cannot be its predecessor. Until the links are gone or that answer has come nobody is admitted.
+//! A peer may connect while this node still has links to another process with the same ID. Either the peer
+//! runs on a copy of that node's data directory, or the node has restarted and the old links have not yet
+//! been detected as dead. To distinguish the cases, this node pings the connected process. Only one process
+//! can use a directory at a time, so a process that answers a ping sent after the new handshake cannot be the
+//! newcomer's predecessor. The newcomer is admitted once the old links close, and rejected if the ping is
+//! answered.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,15 +21,16 @@ use crate::worker::links::greet::GreetError;
 use crate::worker::node::Node;
 use crate::worker::turn::blocking;
 
-/// How long a process is waited for that has links and does not answer. It is then up to them to end.
+/// How long to wait for a connected process to answer. After that, the new peer must retry until the old
+/// links close.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
-/// How often it is asked.
+/// Interval between pings.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
-/// Whether another process lives as the node that `peer` says to be.
+/// Whether another live process has the node ID that `peer` claims.
 ///
 /// # Errors
-/// [`GreetError::Seated`] if that is not known yet.
+/// [`GreetError::Seated`] if that cannot be determined yet.
 pub(super) async fn is_taken(worker: &Rc<Worker>, peer: &Peer) -> Result<bool, GreetError> {
     let (node, id) = (worker.node(), peer.identity.node);
     let greeted_at = node.now().mono;
@@ -46,7 +49,7 @@ pub(super) async fn is_taken(worker: &Rc<Worker>, peer: &Peer) -> Result<bool, G
     Ok(false)
 }
 
-/// Asks `peer` something that only a process which lives answers: its clock.
+/// Sends `peer` a clock probe, which only a live process can answer.
 fn ask(worker: &Rc<Worker>, peer: NodeId) {
     worker.step(|turn| {
         let ping = Message::Ping { nonce: turn.now.mono.0 };
@@ -54,7 +57,7 @@ fn ask(worker: &Rc<Worker>, peer: NodeId) {
     });
 }
 
-/// The latest incarnation of `id` that this node has heard of; 0 if none.
+/// The latest incarnation of `id` known to this node; 0 if none.
 pub(super) fn heard(node: &Node, id: NodeId) -> u64 {
     let topology = node.topology.load();
     (**topology)
@@ -63,9 +66,12 @@ pub(super) fn heard(node: &Node, id: NodeId) -> u64 {
         .map_or(0, |member| member.incarnation)
 }
 
-/// Takes in that the cluster has met `incarnation` of this node. Answers whether that is nothing new. If it is, another process
-/// was this node since the directory was copied: this one goes on as a later start, after it has stopped answering for what it
-/// may lack. A copy that is older than deletions are remembered must not go on at all.
+/// Checks `incarnation`, the latest one of this node that a peer has seen, and returns whether the data
+/// directory knows it.
+///
+/// If not, the directory is a stale copy, and another process has run as this node since. This process then
+/// stops serving replica reads until anti-entropy has completed, and moves to a higher incarnation. If the
+/// copy is older than `tombstone-grace`, the process shuts down instead.
 pub(super) async fn is_known(node: &Arc<Node>, incarnation: u64) -> bool {
     if !node.has_formed() || node.identity.knows(incarnation) {
         return true;
