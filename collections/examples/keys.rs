@@ -1,5 +1,5 @@
-//! Runs commands on keys in memory: one on each line of the input, its words in hexadecimal. An empty line deletes all keys. So the answers
-//! can be compared with those of `redis-server`.
+//! Runs commands on in-memory keys, for differential testing against `redis-server`. Each input line is one
+//! command with hex-encoded arguments. An empty line deletes all keys.
 
 use std::io::{self, BufRead, Write};
 
@@ -26,7 +26,7 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// One word for each part of the answer.
+/// Formats a reply with one token per value.
 fn show(answer: &Answer) -> String {
     match answer {
         Answer::Nil | Answer::NilArray => "_".to_owned(),

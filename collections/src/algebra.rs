@@ -1,6 +1,6 @@
-//! Commands that combine several sets, and may store the result at another key.
+//! Set algebra: commands that combine several sets, and may store the result at another key.
 //!
-//! A source may be of several kinds, so that sorted sets can be combined with sets.
+//! Sources may be of different kinds, so that sorted sets can be combined with sets.
 
 use std::collections::BTreeSet;
 
@@ -30,13 +30,13 @@ fn sinterstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
     Ok(stored(inter(&sets(keys)?)))
 }
 
-/// `SINTERCARD numkeys key … [LIMIT limit]`: how many members all sets have.
+/// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
 fn sintercard(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
     let limit = limit(words.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(Combined::told(Answer::count(inter(&sets(keys)?).take(limit).count())))
 }
 
-/// `[LIMIT limit]`: how many members are counted at most.
+/// Parses `[LIMIT limit]` into the maximum number of members to count.
 pub(crate) fn limit(options: &[&[u8]]) -> Result<usize, Refusal> {
     let mut limit = 0;
     for option in options.chunks(2) {
@@ -58,7 +58,7 @@ fn sunionstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
     Ok(stored(union(&sets(keys)?)))
 }
 
-/// `SDIFF key …`: the members of the first set that no other has.
+/// `SDIFF key …`: the members of the first set that are in no other set.
 fn sdiff(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
     Ok(told(diff(&sets(keys)?)))
 }
@@ -68,17 +68,17 @@ fn sdiffstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
     Ok(stored(diff(&sets(keys)?)))
 }
 
-/// Answers these members.
+/// Replies with these members.
 fn told<'a>(members: impl Iterator<Item = &'a Element>) -> Combined {
     Combined::told(Answer::Set(members.map(|member| Answer::bytes(member.name())).collect()))
 }
 
-/// Stores a set of these members.
+/// Stores these members as a set.
 fn stored<'a>(members: impl Iterator<Item = &'a Element>) -> Combined {
     Combined::stored(Kind::Set, members.map(|member| (member.name().to_vec(), Vec::new())))
 }
 
-/// `numkeys key …`, and options.
+/// Finds the keys in `numkeys key … [options]`.
 fn counted(words: &[&[u8]]) -> Result<Keys, Refusal> {
     let (numkeys, rest) = words.split_first().ok_or(Refusal::SYNTAX)?;
     let numkeys = at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
@@ -88,7 +88,7 @@ fn counted(words: &[&[u8]]) -> Result<Keys, Refusal> {
     Ok(Keys { destination: None, sources: 1..1 + numkeys })
 }
 
-/// A key whose elements are combined, as what it is.
+/// A source key, and the kind of collection that it holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
     key: &'a Draft,
@@ -96,13 +96,13 @@ pub(crate) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    /// Takes `key` as the first of `kinds` that it is; a key that is not there has no elements.
+    /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
     pub(crate) fn new(key: &'a Draft, kinds: &[Kind]) -> Result<Source<'a>, Refusal> {
         let kind = kinds.iter().copied().find(|kind| key.require(*kind).is_ok());
         kind.map(|kind| Source { key, kind }).ok_or(Refusal::WRONG_TYPE)
     }
 
-    /// The element that has the name of `element`: it is at the same place, whatever its kind.
+    /// The element with the same name as `element`. The element ID of a name does not depend on the kind.
     pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
         self.key.at(Place { kind: self.kind, at: element.place.at })
     }
@@ -120,14 +120,14 @@ fn sets(keys: &[Draft]) -> Result<Vec<Source<'_>>, Refusal> {
     keys.iter().map(|key| Source::new(key, &[Kind::Set])).collect()
 }
 
-/// The elements whose names all sources have.
+/// The intersection: elements whose names are in all sources.
 pub(crate) fn inter<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let smallest = sources.iter().min_by_key(|source| source.len()).copied();
     let elements = smallest.into_iter().flat_map(Source::iter);
     elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))
 }
 
-/// An element of each name that any source has.
+/// The union: one element for each name in any source.
 fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let mut elements: Vec<&Element> = sources.iter().copied().flat_map(Source::iter).collect();
     elements.sort_by_key(|element| element.place.at);
@@ -135,7 +135,7 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     elements.into_iter()
 }
 
-/// The elements of the first source whose names no other has.
+/// The difference: elements of the first source whose names are in no other source.
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let first = sources.first().copied();
     // Probing every other source for every element would cost their product, so the smaller ones are merged.

@@ -1,15 +1,15 @@
-//! What commands answer.
+//! Replies and errors of collection commands.
 
 use std::borrow::Cow;
 
 use gyre_storage::varint;
 
-/// An answer, in the terms of RESP3.
+/// A reply, in RESP3's data model.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
-    /// What is not there.
+    /// A null value.
     Nil,
-    /// An array that is not there.
+    /// A null array.
     NilArray,
     Ok,
     Integer(i64),
@@ -19,14 +19,14 @@ pub enum Answer {
     /// A coordinate, written with up to 17 decimals: a double in RESP3, a bulk string in RESP2.
     Decimal(Vec<u8>),
     Array(Vec<Answer>),
-    /// Names and values, by turns.
+    /// Alternating names and values.
     Map(Vec<Answer>),
     Set(Vec<Answer>),
-    /// Names and values, by turns: pairs in RESP3, flat in RESP2.
+    /// Alternating names and values: nested pairs in RESP3, a flat array in RESP2.
     Pairs(Vec<Answer>),
 }
 
-/// Why a command is refused: the text of Redis's error, with its code.
+/// A command error: Redis's error text, including its code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal(pub Cow<'static, str>);
 
@@ -34,36 +34,37 @@ impl Refusal {
     pub const WRONG_TYPE: Refusal =
         Refusal::text("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub const SYNTAX: Refusal = Refusal::text("ERR syntax error");
-    /// A subcommand does not take these options. Whoever knows how it was called says so in Redis's words.
+    /// A subcommand received invalid options. The caller, which knows the command's name, substitutes Redis's
+    /// exact message.
     pub const OPTIONS: Refusal = Refusal::text("ERR unknown subcommand or wrong number of arguments");
     pub const NOT_AN_INTEGER: Refusal = Refusal::text("ERR value is not an integer or out of range");
     pub const NOT_A_FLOAT: Refusal = Refusal::text("ERR value is not a valid float");
 
-    /// A refusal in these words.
+    /// An error with this static text.
     pub const fn text(text: &'static str) -> Refusal {
         Refusal(Cow::Borrowed(text))
     }
 }
 
-/// The bytes are no answer.
+/// The bytes are not a valid encoded reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// Answers are no deeper: more would be an attack.
+/// Maximum nesting depth when decoding. No valid reply is deeper, so this only rejects malicious input.
 const DEPTH_MAX: usize = 8;
 
 impl Answer {
-    /// That of a number of things.
+    /// An integer reply with a count.
     pub fn count(count: usize) -> Answer {
         Answer::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// A copy of `bytes`.
+    /// A bulk string reply with a copy of `bytes`.
     pub fn bytes(bytes: &[u8]) -> Answer {
         Answer::Bytes(bytes.to_vec())
     }
 
-    /// 1 or 0.
+    /// An integer reply of 1 or 0.
     pub fn flag(flag: bool) -> Answer {
         Answer::Integer(flag.into())
     }
@@ -80,7 +81,7 @@ impl Answer {
             }
     }
 
-    /// Appends the encoded form: how nodes tell each other.
+    /// Appends the encoding in which replies are sent between nodes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (code, many) = match self {
             Answer::Nil => (0, None),
@@ -111,7 +112,7 @@ impl Answer {
         }
     }
 
-    /// Reads what [`Answer::encode`] wrote, which must be all of `bytes`.
+    /// Decodes the output of [`Answer::encode`]. Trailing bytes are an error.
     pub fn decode(bytes: &[u8]) -> Result<Answer, Malformed> {
         let mut rest = bytes;
         let answer = take(&mut rest, DEPTH_MAX).ok_or(Malformed)?;
@@ -137,7 +138,7 @@ fn take(rest: &mut &[u8], depth: usize) -> Option<Answer> {
         6..=9 => {
             let (length, depth) = (take_length(rest)?, depth.checked_sub(1)?);
             let mut items = Vec::new();
-            // Each takes a byte at least.
+            // Each item consumes at least one byte, so the input size bounds this loop.
             for _ in 0..length {
                 items.push(take(rest, depth)?);
             }

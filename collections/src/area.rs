@@ -1,22 +1,22 @@
-//! Places on Earth, and where scores of a sorted set are on it.
+//! Geohash arithmetic: maps coordinates to sorted set scores, and search areas to score ranges.
 
 use std::ops::Range;
 
-/// Of a sphere, in metres: the one Redis computes with.
+/// Radius of the spherical Earth model that Redis uses, in meters.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
-/// In metres, as Redis has it.
+/// Half the length of the equator in meters, as in Redis.
 const HALF_EQUATOR: f64 = 20_037_726.37;
 const LONGITUDE_MAX: f64 = 180.0;
-/// That of Web Mercator, where the map is square.
+/// The latitude limit of Web Mercator, at which the map is square.
 const LATITUDE_MAX: f64 = 85.051_128_78;
-/// So many bits of a score each coordinate has.
+/// Bits per coordinate in a score.
 const BITS: u32 = 26;
 /// 2 to the power of [`BITS`].
 const STEPS: f64 = 67_108_864.0;
-/// A search reads no more ranges of scores.
+/// Maximum number of score ranges that a search reads.
 const CELLS_MAX: usize = 16;
 
-/// In degrees.
+/// A position on Earth, in degrees.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Point {
     pub(crate) longitude: f64,
@@ -24,13 +24,13 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    /// A point; `None` if it is too near to a pole, or nowhere.
+    /// Returns `None` if the coordinates are out of range, which includes being too close to a pole.
     pub(crate) fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let is_on_map = longitude.abs() <= LONGITUDE_MAX && latitude.abs() <= LATITUDE_MAX;
         is_on_map.then_some(Point { longitude, latitude })
     }
 
-    /// The middle of what has this score.
+    /// The center of the geohash cell with this score.
     pub(crate) fn of(score: f64) -> Point {
         let bits = whole(score);
         let middle = |bits: u64, max: f64| {
@@ -45,7 +45,7 @@ impl Point {
         encode_within(self, LATITUDE_MAX) as f64
     }
 
-    /// In metres along the surface, by the haversine formula.
+    /// Great-circle distance in meters, by the haversine formula.
     pub(crate) fn distance(self, other: Point) -> f64 {
         let (one, two) = (self.latitude.to_radians(), other.latitude.to_radians());
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
@@ -58,23 +58,24 @@ impl Point {
     }
 }
 
-/// The steps of longitude and latitude, interleaved, on a map that ends at this latitude.
+/// Quantizes longitude and latitude and interleaves their bits, for latitudes within ±`latitude_max`.
 pub(crate) fn encode_within(point: Point, latitude_max: f64) -> u64 {
     let step = |degrees: f64, max: f64| whole((degrees + max) / (max * 2.0) * STEPS);
     spread(step(point.latitude, latitude_max)) | spread(step(point.longitude, LONGITUDE_MAX)) << 1
 }
 
-/// Puts a 0 before each bit.
+/// Moves the bits of `number` to the even bit positions.
 fn spread(number: u64) -> u64 {
     (0..=BITS).fold(0, |spread, bit| spread | (number >> bit & 1) << (2 * bit))
 }
 
-/// Every other bit, from the lowest on.
+/// Collects the even bits of `bits`. The inverse of [`spread`].
 fn gather(bits: u64) -> u32 {
     (0..32).fold(0, |number, bit| number | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
 }
 
-/// The whole part of a number, of a negative one as two's complement, as x86-64 converts it; 0 if that has more than 64 bits.
+/// Truncates `number` to an integer as x86-64 does, with negative numbers in two's complement. Returns 0 if
+/// the result needs more than 64 bits.
 pub(crate) fn whole(number: f64) -> u64 {
     let (exponent, fraction) = (number.to_bits() >> 52, number.to_bits() & ((1 << 52) - 1));
     let mantissa = fraction | 1 << 52;
@@ -87,7 +88,7 @@ pub(crate) fn whole(number: f64) -> u64 {
     if number < 0.0 { size.wrapping_neg() } else { size }
 }
 
-/// What a search covers, in metres.
+/// A search area, with sizes in meters.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shape {
     Circle { radius: f64 },
@@ -95,7 +96,7 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    /// How far `point` is from the center, if it is inside.
+    /// The distance of `point` from the center, or `None` if it is outside the shape.
     pub(crate) fn distance(self, center: Point, point: Point) -> Option<f64> {
         let distance = center.distance(point);
         let is_inside = match self {
@@ -108,10 +109,11 @@ impl Shape {
         is_inside.then_some(distance)
     }
 
-    /// Ranges of scores, few and in order, that together hold every point inside.
+    /// A few score ranges, in ascending order, that together cover the shape.
     pub(crate) fn cells(self, center: Point) -> Vec<Range<f64>> {
         let map = self.bounds(center);
-        // Squares of the map, as the upper bits of scores. A coordinate at its maximum is one step beyond the map, so it has a bit more.
+        // Subdivide the map as a quadtree whose squares are score prefixes. A coordinate at its maximum is
+        // one step beyond the map, so it needs one extra bit.
         let (mut squares, mut lower_bits) = (vec![0], BITS + 1);
         while let Some(bits) = lower_bits.checked_sub(1) {
             let quarters = squares.iter().flat_map(|square| (0..4).map(move |quarter| square << 2 | quarter));
@@ -125,7 +127,8 @@ impl Shape {
         squares.into_iter().map(|square| score(square)..score(square + 1)).collect()
     }
 
-    /// Scores of the square of the map around `center` where Redis begins: about as wide as the shape.
+    /// The score range of the geohash cell around `center` where Redis starts its search. The cell is about
+    /// as wide as the shape.
     pub(crate) fn middle(self, center: Point) -> Range<f64> {
         let mut size = match self {
             Shape::Circle { radius } => radius,
@@ -142,16 +145,16 @@ impl Shape {
         (square << lower_bits) as f64..((square + 1) << lower_bits) as f64
     }
 
-    /// The part of the map that holds every point inside.
+    /// The bounding box of the shape.
     fn bounds(self, center: Point) -> Bounds {
         let (width, height) = match self {
             Shape::Circle { radius } => (radius, radius),
             Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
         };
-        // A bit more, for what rounding loses.
+        // Add a margin for rounding errors.
         let wider = |degrees: f64| degrees * 1.000_001 + 0.000_001;
         let up = wider((height / EARTH_RADIUS).to_degrees());
-        // Where it is nearest to a pole, a metre has the most degrees.
+        // A meter spans the most degrees of longitude at the edge nearest to a pole.
         let narrowest = (center.latitude.abs() + up).min(LATITUDE_MAX).to_radians().cos();
         let half = (width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / narrowest;
         let aside = wider(2.0 * half.min(1.0).asin().to_degrees());
@@ -162,13 +165,13 @@ impl Shape {
         };
         Bounds {
             rows: steps(center.latitude, up, LATITUDE_MAX),
-            // Around the world it goes on.
+            // Longitude wraps around at the antimeridian.
             columns: [-360.0, 0.0, 360.0].map(|turn| steps(center.longitude + turn, aside, LONGITUDE_MAX)),
         }
     }
 }
 
-/// First and last steps of latitude and longitude.
+/// A bounding box, as inclusive ranges of quantized latitude and longitude.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     rows: Option<(u64, u64)>,
@@ -176,7 +179,7 @@ struct Bounds {
 }
 
 impl Bounds {
-    /// Whether it has a part of `square`, whose coordinates lack so many lower bits.
+    /// Whether the box overlaps `square`, whose coordinates omit their `lower_bits` lowest bits.
     fn touches(&self, square: u64, lower_bits: u32) -> bool {
         let has = |bits: u64, steps: Option<(u64, u64)>| {
             let number = u64::from(gather(bits));
@@ -212,7 +215,7 @@ mod tests {
             prop_assert!(Point::of(point.score()).distance(point) < 0.6);
         }
 
-        /// Also across the date line and near the poles.
+        /// Includes searches across the date line and near the poles.
         #[test]
         fn cells_hold_all_that_is_inside(
             center in points(), point in points(), near in 0.0..1.0f64, size in 0.0..8.0f64, is_circle: bool,

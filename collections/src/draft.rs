@@ -1,4 +1,4 @@
-//! One key, as a command sees and changes it.
+//! The write set of one key: a command's view of the key, including its own uncommitted changes.
 
 mod overlay;
 
@@ -13,16 +13,18 @@ use gyre_storage::{
 use crate::{Refusal, score};
 use overlay::Overlay;
 
-/// Newer than whatever the key has: a command sees what it has changed.
+/// The version of uncommitted changes. It is newer than any stored version, so a command reads its own
+/// writes.
 const OWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
-/// So many places a millisecond has.
+/// Bit shift of the time in a list element ID, which gives each millisecond 2^16 IDs.
 const PLACES_A_MS: u32 = 16;
-/// Where there is less room between two elements of a list nothing is put between them: two nodes might choose the same place.
+/// Minimum gap between two list element IDs for inserting between them. In a smaller gap, two nodes might
+/// choose the same ID.
 const ROOM_MIN: u128 = 1 << 32;
-/// Who goes backwards through elements takes so many at once.
+/// Number of elements fetched at a time when iterating backward.
 const BLOCK: usize = 64;
-/// So often an element is chosen at random that has been removed, before those that are left are put in order.
+/// Number of random picks that may hit removed elements before falling back to merging the overlay.
 const TRIES: usize = 8;
 
 /// An end of a list.
@@ -33,63 +35,66 @@ pub enum End {
 }
 
 impl End {
-    /// Which of two places is further out.
+    /// The element ID that is farther toward this end.
     fn outer(self, one: u64, other: u64) -> u64 {
         if self == End::Right { one.max(other) } else { one.min(other) }
     }
 }
 
-/// In an actor the rank begins at this bit.
+/// The bit position of the primary rank in an actor ID.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
-/// The actor called `name`, who leads the key as the one that is number `rank` on the way around the ring: 0 is its primary. Two nodes that lead
-/// a key at once have different ranks.
+/// The actor ID of the writer `name` when it acts as a key's primary with primary rank `rank`, its position
+/// in the key's preference list (0 for the first replica). Two nodes that act as the primary concurrently
+/// have different ranks.
 pub fn actor(name: u64, rank: usize) -> u64 {
     let rank = u64::try_from(rank).unwrap_or(u64::MAX).min(NOBODY.into());
     name << (u64::BITS - ACTOR_RANK_SHIFT) >> (u64::BITS - ACTOR_RANK_SHIFT) | rank << ACTOR_RANK_SHIFT
 }
 
-/// What a command knows beside its key.
+/// The environment of a command: its inputs other than the key and the arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Surroundings {
     pub now: UnixMillis,
-    /// Whose changes these are, as [`actor`] has it: two nodes that change a list or a stream at once put what they add at different places.
+    /// The writer's ID, from [`actor`]. It gives distinct element IDs to what two nodes add to a list or
+    /// stream concurrently.
     pub actor: u64,
-    /// Random bits.
+    /// The seed of the command's random numbers.
     pub random: u64,
 }
 
-/// One key, and what a command has changed of it.
+/// One key, and a command's uncommitted changes to it.
 #[derive(Clone, Debug)]
 pub struct Draft {
     elements: Overlay,
-    /// What the key holds, if that is a string.
+    /// The key's record, if it holds a string.
     string: Option<Record>,
     around: Surroundings,
-    /// When it would expire if that was not changed.
+    /// The expiry before any change.
     expiry: Option<UnixMillis>,
-    /// When it is to expire, if that was changed.
+    /// The new expiry, if it was changed.
     deadline: Option<Option<UnixMillis>>,
 }
 
 impl Draft {
-    /// A key that holds `string`, or these elements.
+    /// Creates an empty write set for a key that holds `string` or `elements`.
     pub fn new(elements: Elements, string: Option<Record>, around: Surroundings) -> Draft {
         let (expiry, elements) = (elements.expiry(), Overlay::new(elements));
         Draft { elements, string, around, expiry, deadline: None }
     }
 
-    /// What has changed; empty if nothing has.
+    /// Converts the changes to an element patch, which is empty if nothing changed.
     pub fn into_patch(self) -> Patch {
         let (mut patch, mut floors) = (Patch::default(), BTreeMap::new());
         let clearings = self.clearings();
         for (place, element) in self.elements.changed() {
-            // Only who has pushed an element may say that it was taken without a tombstone.
+            // Only the writer that pushed an element may remove it with a trim watermark instead of a
+            // tombstone.
             let is_own = place.kind == Kind::List && place.halves().1 == self.around.actor;
             if let Some(element) = element {
                 patch.put(place, element.name(), element.value());
             } else if clearings.iter().any(|clearing| clearing.covers(place)) {
-                // Said below.
+                // Covered by a stream trim watermark, which is added below.
             } else if is_own && let Some((floor, reach)) = self.elements.floor_above(place) {
                 floors.entry(floor).and_modify(|known| *known = outer(*known, reach)).or_insert(reach);
             } else {
@@ -104,7 +109,7 @@ impl Draft {
         patch
     }
 
-    /// What may be cleared away of a stream from which something was removed.
+    /// The trim watermarks that can replace a stream's tombstones, if this command removed anything from it.
     fn clearings(&self) -> Vec<Clearing> {
         let is_less = |kind: &Kind| {
             let mut changed = self.elements.changed();
@@ -114,50 +119,51 @@ impl Draft {
         kinds.filter_map(|kind| self.elements.all().clearing(kind, self.rank())).collect()
     }
 
-    /// The actor that makes the change.
+    /// The actor that makes the changes.
     pub(crate) fn actor(&self) -> u64 {
         self.around.actor
     }
 
-    /// Which of those who may lead the key this is: see [`actor`].
+    /// The primary rank of the node that runs the command. See [`actor`].
     pub fn rank(&self) -> u8 {
         u8::try_from(self.around.actor >> ACTOR_RANK_SHIFT).unwrap_or(NOBODY)
     }
 
-    /// Whether there are no elements.
+    /// Whether the key has no elements.
     pub fn is_empty(&self) -> bool {
         self.elements.kind().is_none()
     }
 
     /// Whether the key holds a string.
     pub fn is_string(&self) -> bool {
-        // A command before this one may have begun it.
+        // An earlier command in the same write set may have created a HyperLogLog.
         self.string.is_some() || self.elements.len(Kind::Sketch) > 0
     }
 
-    /// Whether the key is not there.
+    /// Whether the key does not exist.
     pub fn is_absent(&self) -> bool {
         !self.is_string() && self.is_empty()
     }
 
-    /// The key expires then, or never.
+    /// Sets the key's expiry, or removes it with `None`.
     pub fn expire(&mut self, at: Option<UnixMillis>) {
         self.deadline = Some(at);
     }
 
-    /// A command has ended. A key without elements is gone, and so is its expiry: what comes next is a new one.
+    /// Finishes a command. A key without elements no longer exists, so its expiry is cleared and does not
+    /// apply to later writes.
     pub fn settle(&mut self) {
         if self.is_absent() && self.deadline.unwrap_or(self.expiry).is_some() {
             self.deadline = Some(None);
         }
     }
 
-    /// The time.
+    /// The command's current time.
     pub fn now(&self) -> UnixMillis {
         self.around.now
     }
 
-    /// A random number below `bound`, which is not 0; another one each time.
+    /// The next pseudorandom number below `bound`, which must not be 0.
     pub fn random_below(&mut self, bound: usize) -> usize {
         // Steele, Lea, Flood 2014 (SplitMix64).
         self.around.random = self.around.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -168,16 +174,16 @@ impl Draft {
         usize::try_from((bits * bound as u128) >> 64).unwrap_or_default()
     }
 
-    /// Refuses, unless the key is of `kind` or not there.
+    /// Fails with `WRONGTYPE` unless the key is of `kind` or does not exist.
     pub fn require(&self, kind: Kind) -> Result<(), Refusal> {
         let is_other = self.is_string() || self.elements.kind().is_some_and(|present| present != kind);
         if is_other { Err(Refusal::WRONG_TYPE) } else { Ok(()) }
     }
 
-    /// The HyperLogLog that the key is, if it is there.
+    /// The key's HyperLogLog, or `None` if the key does not exist.
     ///
     /// # Errors
-    /// The key is something else.
+    /// The key holds something other than a valid HyperLogLog.
     pub fn sketch(&self) -> Result<Option<HyperLogLog>, Refusal> {
         if !self.is_empty() {
             return Err(Refusal::WRONG_TYPE);
@@ -196,7 +202,8 @@ impl Draft {
         Ok(all)
     }
 
-    /// Adds to the HyperLogLog of the key what `add` adds to any. Answers whether that has changed it, or it is new.
+    /// Updates the key's HyperLogLog with `add`, which returns whether it changed a sketch. Returns whether
+    /// the HyperLogLog was changed or created.
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, Refusal> {
         let present = self.sketch()?;
         let is_there = present.is_some();
@@ -212,22 +219,23 @@ impl Draft {
         Ok(is_new)
     }
 
-    /// Whether something was added to a HyperLogLog.
+    /// Whether the write set changes a HyperLogLog.
     pub fn has_changed_sketch(&self) -> bool {
         self.elements.changed().any(|(place, _)| place.kind == Kind::Sketch)
     }
 
-    /// How many elements there are.
+    /// Number of elements of `kind`.
     pub fn len(&self, kind: Kind) -> usize {
         self.elements.len(kind)
     }
 
-    /// The elements, from number `rank` on: of a list in its order, of others in an order that stays the same.
+    /// Iterates over the elements from index `rank`: in list order for a list, and otherwise in an arbitrary
+    /// but stable order.
     pub fn iter(&self, kind: Kind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().iter(kind, rank)
     }
 
-    /// As [`Draft::iter`], from the last element to the first.
+    /// Like [`Draft::iter`], but from the last element to the first.
     pub fn iter_back(&self, kind: Kind) -> impl Iterator<Item = &Element> {
         let length = self.len(kind);
         (0..length.div_ceil(BLOCK)).rev().flat_map(move |block| {
@@ -236,22 +244,22 @@ impl Draft {
         })
     }
 
-    /// The field or member called `name`.
+    /// The field or member named `name`.
     pub fn get(&self, kind: Kind, name: &[u8]) -> Option<&Element> {
         self.at(Place::named(kind, name))
     }
 
-    /// The element at `place`.
+    /// The element with ID `place`.
     pub fn at(&self, place: Place) -> Option<&Element> {
         self.elements.get(place)
     }
 
-    /// How many elements are before `place`.
+    /// Number of elements before the ID `place`.
     pub fn rank_of(&self, place: Place) -> usize {
         self.elements.all().rank_of(place)
     }
 
-    /// Sets the value of a field, or adds a member (`value` is empty then). Answers whether it is new.
+    /// Sets a field's value, or adds a member (with an empty `value`). Returns whether it is new.
     pub fn put(&mut self, kind: Kind, name: &[u8], value: &[u8]) -> bool {
         let place = Place::named(kind, name);
         let was_there = self.elements.get(place).is_some();
@@ -259,7 +267,7 @@ impl Draft {
         !was_there
     }
 
-    /// Adds a member without a value, if there is none. Answers whether it is new.
+    /// Adds a member without a value, unless it exists. Returns whether it is new.
     pub fn add(&mut self, kind: Kind, name: &[u8]) -> bool {
         let place = Place::named(kind, name);
         let is_new = self.elements.get(place).is_none();
@@ -269,18 +277,18 @@ impl Draft {
         is_new
     }
 
-    /// There is an element called `name` with this value at `place`.
+    /// Sets the name and value of the element with ID `place`.
     pub fn put_at(&mut self, place: Place, name: &[u8], value: &[u8]) {
         let was_there = self.elements.get(place).is_some();
         self.elements.put(place, Some(Element::new(place, OWN, name, value)), was_there);
     }
 
-    /// Removes the field or member called `name`. Answers whether it was there.
+    /// Removes the field or member named `name`. Returns whether it existed.
     pub fn remove(&mut self, kind: Kind, name: &[u8]) -> bool {
         self.remove_at(Place::named(kind, name))
     }
 
-    /// Removes the element at `place`. Answers whether it was there.
+    /// Removes the element with ID `place`. Returns whether it existed.
     pub fn remove_at(&mut self, place: Place) -> bool {
         let was_there = self.elements.get(place).is_some();
         if was_there {
@@ -289,15 +297,15 @@ impl Draft {
         was_there
     }
 
-    /// Removes what is at `places`.
+    /// Removes the elements with the IDs `places`.
     pub fn remove_all(&mut self, places: impl IntoIterator<Item = Place>) {
         for place in places {
             self.remove_at(place);
         }
     }
 
-    /// Removes `count` elements, or all: the first of a list, or the members of a sorted set that have the lowest scores; or the last or highest,
-    /// from the end on.
+    /// Removes and returns up to `count` elements from one end of a list or sorted set, outermost first. The
+    /// left end of a sorted set has the lowest scores.
     pub fn pop(&mut self, kind: Kind, end: End, count: usize) -> Vec<Element> {
         let mut popped = Vec::new();
         while popped.len() < count
@@ -309,7 +317,7 @@ impl Draft {
         popped
     }
 
-    /// Any element, each as likely.
+    /// An element chosen uniformly at random.
     pub fn random(&mut self, kind: Kind) -> Option<Element> {
         let (length, former) = (self.len(kind), self.elements.former_len(kind));
         for _ in 0..if former == 0 { 0 } else { TRIES } {
@@ -333,22 +341,23 @@ impl Draft {
         self.get(Kind::SortedSet, name).map(Element::score)
     }
 
-    /// Gives a member of a sorted set this score, which is a number. Answers whether it is new.
+    /// Sets the score of a sorted set member. `score` must not be NaN. Returns whether the member is new.
     pub fn set_score(&mut self, name: &[u8], score: f64) -> bool {
         self.put(Kind::SortedSet, name, &score::value(score))
     }
 
-    /// The members of a sorted set by score and name, from the one on that has `rank` others before it.
+    /// Iterates over a sorted set in order of score and name, from index `rank`.
     pub fn by_score(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().by_score(rank)
     }
 
-    /// How many members of a sorted set come before the first for which `is_before` does not hold, in the order of scores and names.
+    /// The partition point of `is_before` in a sorted set: the number of leading members, in order of score
+    /// and name, that satisfy it.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.elements.all().score_rank(is_before)
     }
 
-    /// Adds an element at an end of a list.
+    /// Adds an element at one end of a list.
     pub fn push(&mut self, end: End, value: &[u8]) {
         let stamp = self.around.now.0 << PLACES_A_MS;
         let known = self.elements.reach(end, self.around.actor);
@@ -364,7 +373,7 @@ impl Draft {
         self.put_in_list(at, value);
     }
 
-    /// Replaces the value of number `rank` of a list. Answers whether there is one.
+    /// Replaces the value at list index `rank`. Returns whether that index exists.
     pub fn set(&mut self, rank: usize, value: &[u8]) -> bool {
         let place = self.iter(Kind::List, rank).next().map(|element| element.place);
         if let Some(place) = place {
@@ -373,7 +382,7 @@ impl Draft {
         place.is_some()
     }
 
-    /// Adds an element before number `rank` of a list; at its end if there is no such number.
+    /// Inserts an element before list index `rank`, or appends it if there is no such index.
     pub fn insert(&mut self, rank: usize, value: &[u8]) {
         let at = |rank: usize| self.iter(Kind::List, rank).next().map(|element| element.place.at);
         let (before, after) = (rank.checked_sub(1).and_then(at), at(rank));
@@ -385,13 +394,15 @@ impl Draft {
             self.space_out(rank);
             return self.insert(rank, value);
         }
-        // In the middle, and not quite: another node may put something there, too.
+        // Offset the midpoint by the actor ID, because another node may insert into the same gap
+        // concurrently.
         let at = before + room / 2 + u128::from(self.around.actor) % (room / 4);
         self.put_in_list(at, value);
     }
 
-    /// Moves the elements of a list around number `rank` apart: no more than it takes to give each enough room. The more are moved the more
-    /// room each must get, so that it takes long until as many have to be moved again.
+    /// Relabels the list elements around index `rank` to widen the gaps between their IDs, using the smallest
+    /// window that has enough space. A larger window requires larger gaps, which amortizes the cost of
+    /// relabeling.
     fn space_out(&mut self, rank: usize) {
         let length = self.len(Kind::List);
         let mut width = 8;
@@ -400,7 +411,7 @@ impl Draft {
             let moved: Vec<Element> = self.iter(Kind::List, first).take(width * 2).cloned().collect();
             let count = moved.len() as u128;
             let at = |rank: usize| self.iter(Kind::List, rank).next().map(|element| element.place.at);
-            // Beyond its ends a list has as much room as it needs.
+            // The ID space beyond the ends of a list is effectively unlimited.
             let beyond = (count + 1) * count * ROOM_MIN * 4;
             let low = first.checked_sub(1).and_then(at);
             let low = low.or_else(|| at(0).map(|at| at.saturating_sub(beyond))).unwrap_or_default();
@@ -422,7 +433,7 @@ impl Draft {
         }
     }
 
-    /// There is an element with this value at a place of a list.
+    /// Sets the value of the list element with ID `at`.
     fn put_in_list(&mut self, at: u128, value: &[u8]) {
         self.put_at(Place { kind: Kind::List, at }, b"", value);
     }

@@ -1,4 +1,4 @@
-//! Collections as Redis has them in its dump files.
+//! Conversion between collections and RDB values, for `DUMP` and `RESTORE`.
 
 use gyre_rdb::Value;
 use gyre_storage::{Element, Kind, UnixMillis};
@@ -6,7 +6,7 @@ use gyre_storage::{Element, Kind, UnixMillis};
 use crate::limits::{check_pending, check_stream_name};
 use crate::{Draft, Refusal, Stored, score, stream};
 
-/// The collection that `key` has, if it has one.
+/// The collection in `key` as an RDB value, or `None` if it holds no collection.
 pub fn dumped(key: &Draft) -> Option<Value> {
     let name = |element: &Element| element.name().to_vec();
     let value = |element: &Element| element.value().to_vec();
@@ -42,7 +42,8 @@ pub fn check_restorable(value: &Value) -> Result<(), Refusal> {
     check_pending(owners.map(|consumer| consumer.name.as_slice()))
 }
 
-/// What is to be [stored](crate::replacement) at `now` to make a key that has `value`; or the string that it is.
+/// Converts `value` to the elements to [store](crate::replacement) at `now`. If `value` is a string, returns
+/// it as the `Err`.
 pub fn restored(value: Value, now: UnixMillis) -> Result<Stored, Vec<u8>> {
     let unnamed = |value: Vec<u8>| (Vec::new(), value);
     let alone = |name: Vec<u8>| (name, Vec::new());
@@ -67,7 +68,7 @@ mod tests {
     use super::*;
     use crate::testing::Keys;
 
-    /// What a key that was made by `commands` is, and what it is once it was dumped and restored.
+    /// The dump of a key built by `commands`, and its dump after a `DUMP` and `RESTORE` round trip.
     fn both(commands: &[String]) -> (Option<Value>, Option<Value>) {
         let mut keys = Keys::default();
         commands.iter().for_each(|command| drop(keys.ask(command)));
@@ -103,7 +104,8 @@ mod tests {
         ) {
             let commands: Vec<String> = [String::from("xadd key 1-1 a 1")].into_iter().chain(commands).collect();
             let (before, mut after) = both(&commands);
-            // Nobody asks when a consumer that has nothing was active; dump files of Redis 7.0 do not say.
+            // The last active time of a consumer without pending entries is not checked: Redis 7.0 RDB files
+            // do not record it.
             prop_assert!(matches!(after, Some(Value::Stream(_))));
             if let Some(Value::Stream(stream)) = &mut after {
                 prop_assert!(stream.entries.iter().all(|entry| entry.id <= stream.last_id));

@@ -1,28 +1,30 @@
-//! Floats with a 64-bit mantissa: the `long double` of x86-64, on which Redis computes INCRBYFLOAT.
+//! Extended-precision floats with a 64-bit mantissa: the x86-64 `long double` that Redis uses for
+//! INCRBYFLOAT.
 //!
-//! Every replica and every machine must come to the same text, and that text should be the one Redis writes: 0.1
-//! added to 10.5 is 10.6 there, and with 53-bit floats would be 10.6 only by luck of the printing. So it is computed in
-//! software, and printed as `printf("%.17Lf")` does, with trailing zeros cut.
+//! Every replica on every architecture must produce the same text, and that text should match Redis's. For
+//! example, 10.5 + 0.1 is 10.6 in Redis, which 53-bit floats would match only by luck of formatting. The
+//! arithmetic is therefore emulated in software, and results are formatted like `printf("%.17Lf")` with
+//! trailing zeros removed.
 
 use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float, Round};
 
 /// Redis parses at most this many bytes as a float (`MAX_LONG_DOUBLE_CHARS`, terminator included).
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
-/// Decimals printed before trailing zeros are cut.
+/// Number of decimals printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
-/// The exponent of a `long double` whose mantissa is a whole number as it stands.
+/// The biased exponent at which a `long double` equals its mantissa read as an integer.
 const WHOLE: i128 = 16_383 + 63;
 
-/// A number as INCRBYFLOAT sees it, perhaps infinite: that parses, but no sum with it is accepted.
+/// An INCRBYFLOAT operand. Infinity can be parsed, but any sum with it is rejected.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Extended(X87DoubleExtended);
 
 impl Extended {
     pub const ZERO: Extended = Extended(X87DoubleExtended::ZERO);
 
-    /// Reads text as Redis's `string2ld` does: all of it, no spaces; `0x1.8p3` and `inf`, but not `nan`, nor what is out of
-    /// range.
+    /// Parses like Redis's `string2ld`: the whole input, without spaces. Accepts `0x1.8p3` and `inf`, and
+    /// rejects `nan` and out-of-range values.
     pub fn parse(text: &[u8]) -> Option<Extended> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
         let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text).to_ascii_lowercase();
@@ -32,7 +34,7 @@ impl Extended {
         let is_hexadecimal = unsigned.starts_with("0x");
         let exponent =
             unsigned.split_once(if is_hexadecimal { 'p' } else { 'e' }).map(|(_, exponent)| exponent);
-        // The parser takes `nan` and `1e`, and no hexadecimal number without an exponent.
+        // The underlying parser accepts `nan` and `1e`, and rejects hexadecimal numbers without an exponent.
         if !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.')
             || exponent.is_some_and(|exponent| !exponent.ends_with(|last: char| last.is_ascii_digit()))
         {
@@ -52,20 +54,21 @@ impl Extended {
         sum.is_finite().then_some(Extended(sum))
     }
 
-    /// `printf("%.17Lf")` of a finite number, trailing zeros and a trailing point cut, `-0` written as `0`.
+    /// Formats a finite number like `printf("%.17Lf")`, without trailing zeros or a trailing point, and with
+    /// `-0` as `0`.
     pub fn to_text(self) -> String {
         let bits = self.0.to_bits();
         let (mantissa, exponent) = (bits & u128::from(u64::MAX), bits >> 64 & 0x7fff);
         let text = match u32::try_from(WHOLE - exponent.cast_signed()) {
             Ok(shift) => fraction_text(mantissa, shift),
-            // As many digits as there are.
+            // A large integer: print all its digits.
             Err(_) => format!("{:5000.5000}", self.0.abs()),
         };
         if self.0.is_negative() && text != "0" { format!("-{text}") } else { text }
     }
 }
 
-/// `mantissa / 2^shift` with 17 decimals, ties to even, trailing zeros cut.
+/// Formats `mantissa / 2^shift` with 17 decimals, rounding ties to even and removing trailing zeros.
 fn fraction_text(mantissa: u128, shift: u32) -> String {
     let exact = mantissa * 10u128.pow(17);
     let scaled = match shift {
@@ -75,7 +78,7 @@ fn fraction_text(mantissa: u128, shift: u32) -> String {
             let lost = exact & (half | (half - 1));
             cut + u128::from(lost > half || lost == half && cut & 1 == 1)
         }
-        // It has 121 bits at the most.
+        // `exact` has at most 121 bits, so it rounds to zero.
         _ => 0,
     };
     let text = format!("{scaled:018}");
@@ -110,7 +113,7 @@ mod tests {
         assert!(Extended::parse(&[b'1'; 4_932]).is_some());
     }
 
-    /// The right column is what redis-server 7.0.15 on x86-64 answers.
+    /// The right column has the replies of redis-server 7.0.15 on x86-64.
     #[test]
     fn sums_print_as_in_redis() {
         include_str!("testdata/incrbyfloat.txt").lines().filter(|line| !line.starts_with('#')).for_each(

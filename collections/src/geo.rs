@@ -1,7 +1,7 @@
-//! `GEOADD` and its kin: positions on Earth, as scores of a sorted set.
+//! Geospatial commands (`GEOADD` and others), which store positions as sorted set scores.
 //!
-//! A score interleaves the bits of longitude and latitude, 26 of each. So a square of the map is a range of scores, and a search reads few of
-//! these: see [`area`](crate::area).
+//! A score is a 52-bit geohash that interleaves 26 bits each of longitude and latitude. A square of the map
+//! is therefore a score range, and a search reads only a few ranges: see [`area`](crate::area).
 
 use gyre_storage::Element;
 
@@ -23,7 +23,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command { name: "georadiusbymember_ro", run: georadiusbymember },
 ];
 
-/// `GEORADIUS` and `GEORADIUSBYMEMBER` are here, too: they may store what they find.
+/// `GEORADIUS` and `GEORADIUSBYMEMBER` are also listed here, because they can store their result.
 pub(crate) const MANY_KEYS: &[ManyKeys] = &[
     ManyKeys { name: "geosearchstore", keys: one_behind_destination, run: geosearchstore },
     ManyKeys {
@@ -38,12 +38,13 @@ pub(crate) const MANY_KEYS: &[ManyKeys] = &[
     },
 ];
 
-/// The digits of a geohash.
+/// The base-32 alphabet of geohashes.
 const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
 
 const NOT_DECODED: Refusal = Refusal::text("ERR could not decode requested zset member");
 
-/// `GEOADD key [NX | XX] [CH] longitude latitude member …`: how many are new; with `CH`, how many have changed.
+/// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
+/// number changed.
 fn geoadd(key: &mut Draft, mut words: &[&[u8]]) -> Result<Answer, Refusal> {
     let mut options = Options::default();
     while let Some((word, rest)) = words.split_first() {
@@ -79,11 +80,11 @@ fn geodist(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(points.map_or(Answer::Nil, |(one, other)| distance_text(one.distance(other) / unit)))
 }
 
-/// `GEOHASH key member …`: eleven digits each, of which the last is always 0.
+/// `GEOHASH key member …`: an 11-character geohash for each member. The last character is always 0.
 fn geohash(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     let text = |point: Point| {
-        // Other than in scores, latitudes go up to the poles.
+        // Unlike scores, standard geohashes cover latitudes up to the poles.
         let bits = encode_within(point, 90.0) << 3;
         let digit = |at: u32| DIGITS.get(usize::try_from(bits >> (50 - 5 * at) & 31).ok()?).copied();
         Answer::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
@@ -103,7 +104,8 @@ fn geosearch(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(anywhere(key, words, None)?.answer)
 }
 
-/// `GEOSEARCHSTORE destination source …`, and as `GEOSEARCH`: how many were found. With `STOREDIST` their scores are the distances.
+/// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
+/// `STOREDIST`, the stored scores are distances.
 fn geosearchstore(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
     anywhere(source(keys)?, words.get(2..).unwrap_or_default(), Some(Scores::Positions))
 }
@@ -145,7 +147,7 @@ fn around_member(key: &Draft, words: &[&[u8]], may_store: bool) -> Result<Combin
     search.run(key)
 }
 
-/// `source …`, perhaps with `STORE destination` or `STOREDIST destination`: the last one counts.
+/// Finds the keys in `source … [STORE destination | STOREDIST destination]`. The last destination wins.
 fn radius_keys(words: &[&[u8]]) -> Result<Keys, Refusal> {
     let (mut destination, mut options) = (None, words.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
@@ -156,16 +158,16 @@ fn radius_keys(words: &[&[u8]]) -> Result<Keys, Refusal> {
     if words.is_empty() { Err(Refusal::SYNTAX) } else { Ok(Keys { destination, sources: 0..1 }) }
 }
 
-/// The only key that is read.
+/// The single source key.
 fn source(keys: &[Draft]) -> Result<&Draft, Refusal> {
     keys.first().ok_or(Refusal::SYNTAX)
 }
 
-/// What is in the middle of a search.
+/// The center of a search.
 #[derive(Clone, Copy, Debug)]
 enum Center {
     At(Point),
-    /// A member of a key that is not there.
+    /// The center is a member, but the key does not exist.
     Nowhere,
 }
 
@@ -179,24 +181,24 @@ impl Center {
     }
 }
 
-/// The scores of what is stored.
+/// The meaning of the scores in a stored result.
 #[derive(Clone, Copy, Debug)]
 enum Scores {
     Positions,
     Distances,
 }
 
-/// A search, as its words say.
+/// The parsed arguments of a search.
 #[derive(Debug, Default)]
 struct Search {
-    /// Whether options say where to search.
+    /// Whether the center and shape come from options, as in `GEOSEARCH`, and not from positional arguments.
     is_free: bool,
     center: Option<Center>,
-    /// The shape, and its unit in metres.
+    /// The shape, and the length of its unit in meters.
     shape: Option<(Shape, f64)>,
-    /// Whether options say to store.
+    /// Whether the `STORE` and `STOREDIST` options with a destination are allowed.
     may_store: bool,
-    /// What the scores are if the result is stored.
+    /// The kind of scores to store, if the result is stored.
     store: Option<Scores>,
     with_distance: bool,
     with_hash: bool,
@@ -208,7 +210,7 @@ struct Search {
 
 impl Search {
     fn parse(&mut self, key: &Draft, mut words: &[&[u8]]) -> Result<(), Refusal> {
-        // A second center of the same form replaces the first; one of another form is refused.
+        // A repeated center or shape of the same form replaces the first; a different form is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
         while let Some((option, rest)) = words.split_first() {
             words = rest;
@@ -287,7 +289,7 @@ impl Search {
         })
     }
 
-    /// Members, where they are, and how far away in the unit of the search.
+    /// The matching members, with their positions and their distances in the search's unit.
     fn find<'a>(&self, key: &'a Draft) -> Vec<(&'a Element, Point, f64)> {
         let (Some(Center::At(center)), Some((shape, unit))) = (self.center, self.shape) else {
             return Vec::new();
@@ -295,7 +297,7 @@ impl Search {
         let count = self.count.unwrap_or(usize::MAX);
         let enough = if self.is_any { count } else { usize::MAX };
         let (mut cells, middle) = (shape.cells(center), shape.middle(center));
-        // As in Redis it begins in the middle: that is what ANY finds, and the order if none is asked for.
+        // Like Redis, start at the center cell. This determines the results of ANY, and the default order.
         cells.sort_by_key(|cell| cell.end <= middle.start || middle.end <= cell.start);
         let mut found: Vec<(&Element, Point, f64)> = cells
             .into_iter()
@@ -309,7 +311,7 @@ impl Search {
             })
             .take(enough)
             .collect();
-        // The nearest are wanted, unless any will do.
+        // COUNT without ANY returns the nearest members.
         let is_sorted = self.count.is_some() && !self.is_any;
         if let Some(is_descending) = self.is_descending.or(is_sorted.then_some(false)) {
             found.sort_by(
@@ -335,7 +337,7 @@ impl Search {
     }
 }
 
-/// Where a member is.
+/// The position of a member.
 fn position(key: &Draft, name: &[u8]) -> Option<Point> {
     key.score(name).map(Point::of)
 }
@@ -347,7 +349,7 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Refusal> {
     })
 }
 
-/// How many metres a unit has.
+/// The length of a unit, in meters.
 fn unit(name: &[u8]) -> Result<f64, Refusal> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),

@@ -2,14 +2,14 @@
 
 use crate::Refusal;
 
-/// The most bytes that a client's pattern may have from its first `*` or `[` on.
+/// Maximum length in bytes of a client's pattern, from its first `*` or `[` onward.
 const WILDCARD_PART_BYTES_MAX: usize = 512;
 
-/// Checks a pattern from a client. Matching takes up to as many steps for each byte of the text as the pattern has bytes
-/// after its literal prefix.
+/// Checks the complexity of a client's pattern. For each byte of the text, matching takes up to one step per
+/// pattern byte after the literal prefix.
 ///
 /// # Errors
-/// That part of the pattern is too long.
+/// The part of the pattern after its literal prefix is too long.
 pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
     let mut rest = pattern;
     loop {
@@ -28,14 +28,14 @@ pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
 
 /// Whether all of `text` matches `pattern`.
 ///
-/// `*` any bytes, `?` one byte, `[abc]`, `[a-z]`, `[^a]` one byte of a class, `\` takes the next byte as it is.
-/// An unclosed class ends with the pattern. Matching is on bytes; letters are compared as they are.
+/// `*` matches any bytes, `?` one byte, and `[abc]`, `[a-z]` or `[^a]` one byte of a class; `\` escapes the
+/// next byte. An unclosed class extends to the end of the pattern. Matching is bytewise and case-sensitive.
 ///
-/// The language of Redis's `stringmatchlen`, without its recursion: only the latest `*` is ever tried again, so the
-/// work is at most pattern × text and the stack is flat. Redis answers "no" behind 1,000 nested stars
-/// (CVE-2024-31228); here such a pattern simply matches what it says.
+/// Implements the language of Redis's `stringmatchlen` without recursion: it backtracks only to the latest
+/// `*`, so it takes O(pattern × text) time and constant stack. Redis reports no match beyond 1,000 nested
+/// stars (CVE-2024-31228), whereas such a pattern matches normally here.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    // With one remembered star (the latest) nothing is lost: a later star can take whatever an earlier one could.
+    // Remembering only the latest star suffices: a later star can consume anything that an earlier one could.
     let (mut pattern, mut text) = (pattern, text);
     let mut star: Option<(&[u8], &[u8])> = None;
     loop {
@@ -55,7 +55,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
         };
         (pattern, text) = match (step, &mut star) {
             (Some(step), _) => step,
-            // The star takes one byte more.
+            // Backtrack: the star consumes one more byte.
             (None, Some((rest, from))) => {
                 let [_, after @ ..] = *from else { return false };
                 *from = after;
@@ -66,7 +66,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// Whether `pattern` has no special character, so that it matches itself only.
+/// Whether `pattern` has no special characters, and so matches only itself.
 pub fn is_literal(pattern: &[u8]) -> bool {
     !pattern.iter().any(|byte| matches!(byte, b'*' | b'?' | b'[' | b'\\'))
 }
@@ -76,7 +76,8 @@ fn skip_stars(pattern: &[u8]) -> &[u8] {
     pattern.get(stars..).unwrap_or_default()
 }
 
-/// What is left of `pattern`, which does not begin with a star, when its first element matches `byte`.
+/// Matches the first token of `pattern`, which is not a star, against `byte`. Returns the rest of the pattern
+/// on success.
 fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
@@ -87,7 +88,7 @@ fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Whether `byte` is in the class, and what follows its `]`.
+/// Returns whether `byte` is in the class, and the pattern after its `]`.
 fn class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
     let mut inside = false;
     loop {
@@ -159,7 +160,7 @@ mod tests {
         }
     }
 
-    /// `?`, `*` and literals, matched by the book: exponential, so for short texts only.
+    /// Naive reference matcher for `?`, `*` and literals. Takes exponential time, so use only on short texts.
     fn matches_by_the_book(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,

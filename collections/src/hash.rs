@@ -1,4 +1,4 @@
-//! Hashes.
+//! Hash commands.
 
 use gyre_storage::{Element, Kind};
 
@@ -28,7 +28,7 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 const KIND: Kind = Kind::Hash;
 
-/// `HSET key field value …`: how many fields are new.
+/// `HSET key field value …`: the number of fields added.
 fn hset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     put_all(key, words, "ERR wrong number of arguments for 'hset' command").map(Answer::count)
 }
@@ -38,7 +38,8 @@ fn hmset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     put_all(key, words, "ERR wrong number of arguments for 'hmset' command").map(|_| Answer::Ok)
 }
 
-/// Sets fields to values, and says how many are new. `odd` refuses a field without a value.
+/// Sets field-value pairs, and returns the number of fields added. `odd` is the error for a field without a
+/// value.
 fn put_all(key: &mut Draft, words: &[&[u8]], odd: &'static str) -> Result<usize, Refusal> {
     let (pairs, rest) = words.as_chunks::<2>();
     if pairs.is_empty() || !rest.is_empty() {
@@ -48,7 +49,7 @@ fn put_all(key: &mut Draft, words: &[&[u8]], odd: &'static str) -> Result<usize,
     Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
 }
 
-/// `HSETNX key field value`: whether the field is new; else it stays.
+/// `HSETNX key field value`: whether the field was added. An existing field is left unchanged.
 fn hsetnx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     let &[field, value] = words else { return Err(Refusal::SYNTAX) };
@@ -73,7 +74,7 @@ fn value_of(key: &Draft, field: &[u8]) -> Answer {
     key.get(KIND, field).map_or(Answer::Nil, value)
 }
 
-/// `HDEL key field …`: how many were there.
+/// `HDEL key field …`: the number of fields removed.
 fn hdel(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(words.iter().filter(|field| key.remove(KIND, field)).count()))
@@ -85,13 +86,13 @@ fn hexists(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::flag(words.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
-/// `HLEN key`: how many fields there are.
+/// `HLEN key`: the number of fields.
 fn hlen(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(key.len(KIND)))
 }
 
-/// `HSTRLEN key field`: how many bytes the value has.
+/// `HSTRLEN key field`: the length of the value in bytes.
 fn hstrlen(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     let field = words.first().and_then(|field| key.get(KIND, field));

@@ -1,10 +1,11 @@
-//! `PFADD`, `PFCOUNT` and `PFMERGE`: how many different elements there were, about, in 12 kB. [`gyre_storage::hyperloglog`] has the format.
+//! `PFADD`, `PFCOUNT` and `PFMERGE`: HyperLogLog cardinality estimation in 12 kB.
+//! [`gyre_storage::hyperloglog`] defines the format.
 
 use gyre_storage::hyperloglog::{HyperLogLog, INDEX_BITS, NoHyperLogLog};
 
 use crate::{Answer, Command, Draft, Refusal};
 
-/// The bits of a hash that do not choose the register: a register counts up to one more.
+/// Number of hash bits left after the register index. A register's maximum value is one more than this.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
 
 pub(crate) const COMMANDS: &[Command] =
@@ -16,7 +17,7 @@ impl From<NoHyperLogLog> for Refusal {
     }
 }
 
-/// `PFADD [element …]`: 1 if that has changed anything.
+/// `PFADD [element …]`: 1 if the HyperLogLog was changed or created.
 fn add(key: &mut Draft, elements: &[&[u8]]) -> Result<Answer, Refusal> {
     let is_new = key.add_to_sketch(|sketch| {
         elements
@@ -27,14 +28,14 @@ fn add(key: &mut Draft, elements: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::Integer(is_new.into()))
 }
 
-/// The end of `PFMERGE`: takes in what was added to the `strings`.
+/// The last step of `PFMERGE`: merges the HyperLogLogs `strings` into the key.
 fn merge(key: &mut Draft, strings: &[&[u8]]) -> Result<Answer, Refusal> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
     Ok(Answer::Ok)
 }
 
-/// `PFCOUNT`: how many different elements were added to any of `strings`, about.
+/// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs `strings`.
 pub fn count(strings: &[&[u8]]) -> Result<u64, Refusal> {
     Ok(estimate(&union(strings)?))
 }
@@ -47,7 +48,7 @@ fn union(strings: &[&[u8]]) -> Result<HyperLogLog, Refusal> {
     Ok(union)
 }
 
-/// The register of an element, and what it is at least: where the first 1 is in the rest of the hash.
+/// An element's register index and rank: the position of the first 1 bit in the rest of its hash.
 fn place(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
@@ -55,7 +56,7 @@ fn place(element: &[u8]) -> (usize, u8) {
     (index, u8::try_from(rank).unwrap_or_default())
 }
 
-/// `MurmurHash64A` with the seed of Redis.
+/// `MurmurHash64A` with Redis's seed.
 fn murmur(bytes: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
@@ -96,7 +97,7 @@ fn estimate(all: &HyperLogLog) -> u64 {
     return estimate as u64;
 }
 
-/// What registers that are 0 add.
+/// Ertl's sigma function: the correction for registers that are zero.
 fn sigma(share: f64) -> f64 {
     if share == 1.0 {
         return f64::INFINITY;
@@ -113,7 +114,7 @@ fn sigma(share: f64) -> f64 {
     }
 }
 
-/// What registers that are full take away.
+/// Ertl's tau function: the correction for saturated registers.
 fn tau(share: f64) -> f64 {
     if share == 0.0 || share == 1.0 {
         return 0.0;
@@ -136,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// The string that `element 1`, `element 2` and so on make.
+    /// The encoded HyperLogLog of `element 1`, `element 2` and so on.
     fn of(numbers: std::ops::Range<u32>) -> Vec<u8> {
         let mut all = HyperLogLog::default();
         for number in numbers {

@@ -1,10 +1,12 @@
-//! Commands on hashes, sets, sorted sets, lists and streams: pure functions of the elements of keys.
+//! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
-//! A command on one key is run where the key is known: one that only reads at the client's node, one that may change it at its leader. It sees
-//! a [`Draft`], changes it, and answers. What it has changed becomes one row ([`gyre_storage::Patch`]). If that is not accepted the command is
-//! run again, so it must not depend on anything but its draft and its arguments.
+//! A single-key command runs on the client's node if it only reads, and on the key's primary if it may write.
+//! It reads and modifies a write set ([`Draft`]) and returns a reply. Its changes become one row, an element
+//! patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it
+//! must depend only on its write set and its arguments.
 //!
-//! A command on [several keys](ManyKeys) is run at the client's node. It only reads, and says what is to replace another key.
+//! A [multi-key command](ManyKeys) runs on the client's node. It only reads its source keys, and may return a
+//! value that replaces a destination key.
 
 mod algebra;
 mod answer;
@@ -40,18 +42,18 @@ pub use named::places;
 pub use replace::replacement;
 pub use sort::{Lookup, Sorted, Sorting};
 
-/// What runs a command. `words` are its arguments behind the key.
+/// A command's handler. `words` are the arguments after the key.
 pub type Run = fn(&mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal>;
 
-/// A command on one key.
+/// A single-key command.
 #[derive(Clone, Copy, Debug)]
 pub struct Command {
-    /// In lower case.
+    /// The name, in lowercase.
     pub name: &'static str,
     pub run: Run,
 }
 
-/// All commands on one key.
+/// All single-key commands.
 const COMMANDS: &[&[Command]] = &[
     hash::COMMANDS,
     set::COMMANDS,
@@ -64,10 +66,10 @@ const COMMANDS: &[&[Command]] = &[
     stream::COMMANDS,
 ];
 
-/// All commands on several keys.
+/// All multi-key commands.
 const MANY_KEYS: &[&[ManyKeys]] = &[algebra::COMMANDS, sorted::MANY_KEYS, geo::MANY_KEYS];
 
-/// Commands that may add something. All others are run on a full disk, too.
+/// Commands that may add data. All others are allowed even when the disk is full.
 const ADDING: &[&str] = &[
     "hset",
     "hsetnx",
@@ -93,19 +95,19 @@ const ADDING: &[&str] = &[
     "xgroup|createconsumer",
 ];
 
-/// Whether the command on one key called `name`, in any case, may add something.
+/// Whether the single-key command `name` may add data. Ignores case.
 pub fn takes_room(name: &[u8]) -> bool {
     ADDING.iter().any(|adding| adding.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// The command on one key called `name`, in any case.
+/// Looks up a single-key command by name, ignoring case.
 pub fn find(name: &[u8]) -> Option<Command> {
     let mut commands = COMMANDS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()
 }
 
-/// The command on several keys called `name`, in any case. `GEORADIUS` and `GEORADIUSBYMEMBER` are both here, for all their forms, and in
-/// [`find`], for those that store nothing.
+/// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` are found both
+/// here, for all their forms, and by [`find`], for the forms that store nothing.
 pub fn find_many(name: &[u8]) -> Option<ManyKeys> {
     let mut commands = MANY_KEYS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()

@@ -6,9 +6,10 @@ use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 
 use crate::Refusal;
 
-/// The most that a reply may spend on repetitions of the same elements, in bytes. Redis continues until it runs out of memory.
+/// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no limit, and
+/// continues until it runs out of memory.
 pub(crate) const REPEATED_REPLY_BYTES_MAX: usize = 128 << 20;
-/// The longest name of a consumer group or a consumer.
+/// Maximum length of a consumer group or consumer name, in bytes.
 const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 
 /// Checks the size of a reply that contains `elements`, each taking `reply_bytes`. Only repetitions count: the rest is
@@ -45,7 +46,8 @@ pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// How many entries one command may assign to `consumer`, whose name is stored in each pending entry.
+/// Maximum number of entries that one command may assign to `consumer`, whose name is stored in each pending
+/// entry.
 pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
     REPEATED_NAME_BYTES_MAX.checked_div(repeated_name_bytes(consumer, 1)).unwrap_or(usize::MAX)
 }

@@ -1,4 +1,4 @@
-//! Commands on several keys: which of their arguments are keys, and what comes out.
+//! Multi-key commands: how to find their key arguments, and the types of their results.
 
 use std::ops::Range;
 
@@ -6,67 +6,68 @@ use gyre_storage::Kind;
 
 use crate::{Answer, Draft, Refusal};
 
-/// What runs a command on several keys. `sources` are the keys that it reads, `words` all its arguments.
+/// The handler of a multi-key command. `sources` are the keys that it reads, and `words` all of its
+/// arguments.
 pub type RunMany = fn(sources: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal>;
 
-/// A command that reads keys, and may replace another.
+/// A command that reads several keys, and may overwrite a destination key.
 #[derive(Clone, Copy, Debug)]
 pub struct ManyKeys {
-    /// In lower case.
+    /// The command name, in lowercase.
     pub name: &'static str,
-    /// Which of the arguments are keys.
+    /// Finds the key arguments.
     pub keys: fn(words: &[&[u8]]) -> Result<Keys, Refusal>,
     pub run: RunMany,
 }
 
-/// Which arguments are keys: their numbers.
+/// The positions of the keys among a command's arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// The key that the result replaces.
+    /// The key that the result overwrites.
     pub destination: Option<usize>,
     pub sources: Range<usize>,
 }
 
-/// What comes out.
+/// The result of a multi-key command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Combined {
     pub answer: Answer,
-    /// What replaces the destination.
+    /// The new value of the destination key.
     pub store: Option<Stored>,
 }
 
-/// A new collection. Without elements there is none: the destination is deleted.
+/// A new collection. If it has no elements, the destination is deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
     pub kind: Kind,
-    /// Names and values.
+    /// The name and value of each element.
     pub elements: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Combined {
-    /// An answer; nothing is stored.
+    /// A result that only replies and stores nothing.
     pub(crate) fn told(answer: Answer) -> Combined {
         Combined { answer, store: None }
     }
 
-    /// A new collection. The answer is how many elements it has.
+    /// A result that stores a new collection and replies with its size.
     pub(crate) fn stored(kind: Kind, elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>) -> Combined {
         let elements: Vec<_> = elements.collect();
         Combined { answer: Answer::count(elements.len()), store: Some(Stored { kind, elements }) }
     }
 }
 
-/// `key …`.
+/// Key positions for `key …`.
 pub(crate) fn all(words: &[&[u8]]) -> Result<Keys, Refusal> {
     Ok(Keys { destination: None, sources: 0..words.len() })
 }
 
-/// `destination key …`.
+/// Key positions for `destination key …`.
 pub(crate) fn behind_destination(words: &[&[u8]]) -> Result<Keys, Refusal> {
     Ok(Keys { destination: Some(0), sources: words.len().min(1)..words.len() })
 }
 
-/// `destination source`, and other arguments.
+/// Key positions for `destination source`, followed by other arguments.
 pub(crate) fn one_behind_destination(words: &[&[u8]]) -> Result<Keys, Refusal> {
     if words.len() < 2 { Err(Refusal::SYNTAX) } else { Ok(Keys { destination: Some(0), sources: 1..2 }) }
 }

@@ -1,17 +1,18 @@
-//! Commands that look at nothing but the elements they name. They need not have all of a large collection.
+//! Commands that access only the elements named in their arguments, and so can run without loading all of a
+//! large collection.
 
 use gyre_storage::{Kind, Place};
 
-/// Which of a command's words are names.
+/// Which of a command's arguments are element names.
 #[derive(Clone, Copy, Debug)]
 enum Names {
-    /// That at this index.
+    /// The argument at this index.
     One(usize),
-    /// All.
+    /// All arguments.
     All,
-    /// Behind the options, the last of each so many.
+    /// After the options, the last argument of each group of this size.
     LastOf(usize),
-    /// The first of each two.
+    /// The first argument of each pair.
     FirstOfTwo,
 }
 
@@ -44,7 +45,8 @@ const NAMED: &[(&str, Kind, Names)] = &[
 /// Options of `ZADD` and `GEOADD`.
 const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
-/// The places of the elements that the command called `name` looks at, with what else its `words` might name; `None` if it looks at others.
+/// The element IDs that the command `name` accesses with the arguments `words`, or a superset of them. `None`
+/// if the command may access unnamed elements.
 pub fn places(name: &[u8], words: &[&[u8]]) -> Option<Vec<Place>> {
     let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     let &(_, kind, names) = NAMED.iter().find(|(known, ..)| is(name, known))?;

@@ -1,4 +1,4 @@
-//! Random elements.
+//! Random sampling of elements.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use crate::{Answer, Draft, Refusal};
 
 const OUT_OF_RANGE: Refusal = Refusal::text("ERR value is out of range");
 
-/// Answers `[count [with_values]]`: the name of one element; of `count` different ones; of `-count`, perhaps the same ones.
+/// Handles the arguments `[count [with_values]]`. Returns one element's name without a count, `count`
+/// distinct elements if it is positive, and `-count` elements with possible repeats if it is negative.
 pub(crate) fn draw(
     key: &mut Draft,
     kind: Kind,
@@ -47,7 +48,7 @@ pub(crate) fn draw(
     })
 }
 
-/// `count` different elements, or all.
+/// Samples `count` elements without replacement, or returns all if there are no more than that.
 pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
@@ -56,7 +57,7 @@ pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Elemen
     if count == 1 {
         return key.random(kind).into_iter().collect();
     }
-    // Floyd (Bentley, Programming Pearls 1987).
+    // Floyd's sampling algorithm (Bentley, Programming Pearls 1987).
     let mut ranks = BTreeSet::new();
     for last in length - count..length {
         let rank = key.random_below(last + 1);
@@ -67,7 +68,7 @@ pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Elemen
     ranks.into_iter().filter_map(|rank| key.iter(kind, rank).next().cloned()).collect()
 }
 
-/// As many elements as `times` says, each any of all; none if there are none.
+/// Samples `times` elements with replacement. Returns none if the collection is empty.
 fn repeated(
     key: &mut Draft,
     kind: Kind,

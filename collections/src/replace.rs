@@ -1,4 +1,5 @@
-//! `gyre.replace`: a key becomes another collection, for RENAME, COPY, SORT STORE and their like. No client can ask for it.
+//! `gyre.replace`: an internal command that overwrites a key with a new collection, for RENAME, COPY, SORT
+//! STORE and similar commands. Clients cannot call it.
 
 use gyre_storage::{Kind, UnixMillis};
 
@@ -7,7 +8,8 @@ use crate::{Answer, Command, Draft, End, Refusal, Stored, stream};
 
 pub(crate) const COMMANDS: &[Command] = &[Command { name: "gyre.replace", run: replace }];
 
-/// The arguments of `gyre.replace` for a key that is to become `stored`, and to expire then. With `is_new` it must not be there yet.
+/// Builds the arguments of `gyre.replace` that set a key to `stored` with `expiry`. With `is_new`, the key
+/// must not exist yet.
 pub fn replacement(is_new: bool, expiry: Option<UnixMillis>, stored: Stored) -> Vec<Vec<u8>> {
     let condition = if is_new { "nx" } else { "" };
     let expiry = expiry.map_or(String::new(), |at| at.0.to_string());
@@ -16,7 +18,7 @@ pub fn replacement(is_new: bool, expiry: Option<UnixMillis>, stored: Stored) -> 
     head.into_iter().chain(elements).collect()
 }
 
-/// Answers OK, or nil if there is something that must not be.
+/// Replies OK, or nil if the key exists and the condition is `nx`.
 fn replace(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let [condition, expiry, kind, elements @ ..] = words else { return Err(Refusal::SYNTAX) };
     let kind = kind.first().and_then(|code| Kind::of_code(*code)).ok_or(Refusal::SYNTAX)?;

@@ -1,7 +1,7 @@
 //! `HSCAN`, `SSCAN`, `ZSCAN`.
 //!
-//! Elements are told in the order of their places. A cursor is where the next one is, so nothing is kept between calls, and whatever is
-//! there all the time is told.
+//! Elements are returned in element ID order, and the cursor is the position of the next one. The server
+//! therefore keeps no state between calls, and a full scan returns every element that exists throughout it.
 
 use gyre_storage::{Element, Kind, Place};
 
@@ -14,9 +14,10 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command { name: "zscan", run: zscan },
 ];
 
-/// Collections of up to so many elements are told at once, as in Redis.
+/// Collections with at most this many elements are returned in one call, as in Redis.
 const SMALL: usize = 128;
-/// A cursor is the upper 52 bits of a place: clients may take it for a float. Elements that share these are told together.
+/// A cursor is the upper 52 bits of an element ID, because clients may parse it as a float. Elements that
+/// share these bits are returned together.
 const CUT: u32 = 128 - 52;
 const BAD_CURSOR: Refusal = Refusal::text("ERR invalid cursor");
 
@@ -45,7 +46,7 @@ fn scan(
     let cursor = parse_cursor(cursor)?;
     key.require(kind)?;
     let length = key.len(kind);
-    // Redis reads no options if there is no key.
+    // Redis does not parse the options if the key does not exist.
     let options = if length == 0 { Options::NONE } else { Options::parse(options)? };
     let (from, count) = if length <= SMALL {
         (0, SMALL)
@@ -72,7 +73,7 @@ fn cursor_of(element: &Element) -> u128 {
 
 struct Options<'a> {
     pattern: Option<&'a [u8]>,
-    /// So many elements are looked at.
+    /// Number of elements to examine.
     count: usize,
 }
 
@@ -98,7 +99,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// An unsigned integer, read as C's `strtoul` does: nothing is 0, and -1 the greatest.
+/// Parses an unsigned integer like C's `strtoul`: an empty string is 0, and -1 is the maximum.
 fn parse_cursor(word: &[u8]) -> Result<u64, Refusal> {
     // Redis reads a C string.
     let (is_negative, digits) = match word.split(|byte| *byte == 0).next().unwrap_or_default() {
@@ -147,7 +148,7 @@ mod tests {
         Keys::default().check(lines);
     }
 
-    /// Tells the next cursor, and adds the members to `told`.
+    /// Runs one `SSCAN` call, adds the members to `told`, and returns the next cursor.
     fn next(set: &mut Draft, cursor: &str, count: usize, told: &mut BTreeSet<Vec<u8>>) -> String {
         let answer = run(set, &format!("sscan {cursor} count {count}"));
         let Ok(Answer::Array(parts)) = answer else { panic!("{answer:?}") };

@@ -1,13 +1,13 @@
-//! How scores are written: in rows, and as text.
+//! Encodings of sorted set scores: in rows, and as text.
 
 use gyre_storage::score_key;
 
-/// The value that a member with this score has in a sorted set.
+/// The element value that stores `score`.
 pub(crate) fn value(score: f64) -> [u8; 8] {
     score_key(score).to_be_bytes()
 }
 
-/// `score` as Redis 7.2 prints it: the shortest text that reads back.
+/// Formats `score` as Redis 7.2 does: the shortest text that round-trips.
 pub(crate) fn text(score: f64) -> Vec<u8> {
     if score.fract() == 0.0 && score.abs() <= 2f64.powi(62) {
         return format!("{score:.0}").into_bytes();

@@ -1,4 +1,4 @@
-//! Sets.
+//! Set commands.
 
 use gyre_storage::{Element, Kind};
 
@@ -18,13 +18,13 @@ pub(crate) const COMMANDS: &[Command] = &[
 
 const KIND: Kind = Kind::Set;
 
-/// `SADD key member …`: how many are new.
+/// `SADD key member …`: returns the number of members added.
 fn sadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(words.iter().filter(|member| key.add(KIND, member)).count()))
 }
 
-/// `SREM key member …`: how many were there.
+/// `SREM key member …`: returns the number of members removed.
 fn srem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(words.iter().filter(|member| key.remove(KIND, member)).count()))
@@ -42,7 +42,7 @@ fn smismember(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::Array(words.iter().map(|member| Answer::flag(key.get(KIND, member).is_some())).collect()))
 }
 
-/// `SCARD key`: how many members there are.
+/// `SCARD key`: returns the number of members.
 fn scard(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(key.len(KIND)))
@@ -58,7 +58,7 @@ fn name(member: &Element) -> Answer {
     Answer::bytes(member.name())
 }
 
-/// `SPOP key [count]`: random members, which are removed.
+/// `SPOP key [count]`: removes and returns random members.
 fn spop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let count = match words {
         [] => None,

@@ -1,9 +1,10 @@
-//! `SORT` and `SORT_RO`. They read other keys, which is not done here, so they go in steps:
+//! `SORT` and `SORT_RO`. They can read other keys, which this crate cannot do, so they run in steps:
 //!
-//! 1. [`Sorting::parse`] reads the arguments.
-//! 2. [`Sorting::lookups`] says which values to sort by (`BY`). Somebody reads them.
-//! 3. [`Sorting::run`] sorts, and says which values to answer (`GET`): only of the elements within `LIMIT`. Somebody reads them.
-//! 4. [`Sorted::values`] is the answer, or what becomes a list ([`Sorting::store`]).
+//! 1. [`Sorting::parse`] parses the arguments.
+//! 2. [`Sorting::lookups`] lists the values to sort by (`BY`). The caller reads them.
+//! 3. [`Sorting::run`] sorts, and determines the values to return (`GET`) for the elements within `LIMIT`.
+//!    The caller reads them.
+//! 4. [`Sorted::values`] builds the reply, or the list to store ([`Sorting::store`]).
 
 use std::cmp::Ordering;
 
@@ -12,18 +13,20 @@ use gyre_storage::Kind;
 use crate::words::{self, integer, is};
 use crate::{Answer, Draft, Refusal};
 
-/// The arguments.
+/// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sorting {
     by: By,
     descending: bool,
     alpha: bool,
-    /// The first element, and how many, of `LIMIT`.
+    /// The offset and count of `LIMIT`.
     limit: Option<(i64, i64)>,
     get: Vec<Get>,
-    /// The key that becomes a list of the values, or is deleted if there is none. What is not there is an empty text in it.
+    /// The `STORE` destination. It becomes a list of the values, or is deleted if there are none. Missing
+    /// values are stored as empty strings.
     pub store: Option<Vec<u8>>,
-    /// It is for a script, which sees a set that is not sorted in the order of its members.
+    /// Whether a script runs the command. If so, a set that would stay unsorted is returned in lexicographic
+    /// order.
     pub is_for_script: bool,
 }
 
@@ -31,7 +34,7 @@ pub struct Sorting {
 enum By {
     #[default]
     Element,
-    /// They stay as they are.
+    /// Do not sort.
     Nothing,
     Value(Pattern),
 }
@@ -39,12 +42,12 @@ enum By {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Get {
     Element,
-    /// A pattern without a star.
+    /// A pattern without `*`, which always yields nil.
     Nothing,
     Value(Pattern),
 }
 
-/// The name of a key with a star in it, for the element; perhaps the name of a field behind an arrow.
+/// A key name in which `*` stands for the element, optionally followed by `->` and a hash field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pattern {
     before: Vec<u8>,
@@ -52,14 +55,14 @@ struct Pattern {
     field: Option<Vec<u8>>,
 }
 
-/// A value somebody must read: a string, or the field of a hash. What is of another type is not there.
+/// A value for the caller to read: a string, or a hash field. A key of another type counts as missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lookup {
     pub key: Vec<u8>,
     pub field: Option<Vec<u8>>,
 }
 
-/// The elements in their new order, within the limits.
+/// The sorted elements within `LIMIT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sorted {
     elements: Vec<Vec<u8>>,
@@ -67,7 +70,7 @@ pub struct Sorted {
 }
 
 impl Sorting {
-    /// Reads what is behind the key. `SORT_RO` may not store.
+    /// Parses the arguments after the key. `may_store` is false for `SORT_RO`.
     pub fn parse(words: &[&[u8]], may_store: bool) -> Result<Sorting, Refusal> {
         let (mut sorting, mut rest) = (Sorting::default(), words);
         while let Some((option, arguments)) = rest.split_first() {
@@ -85,7 +88,7 @@ impl Sorting {
                     rest = after;
                 }
                 (_, [pattern, after @ ..]) if is(option, "by") => {
-                    // One pattern without a star is enough.
+                    // Any `BY` pattern without `*` disables sorting.
                     sorting.by = match Pattern::parse(pattern) {
                         Some(pattern) if sorting.by != By::Nothing => By::Value(pattern),
                         _ => By::Nothing,
@@ -106,7 +109,7 @@ impl Sorting {
         Ok(sorting)
     }
 
-    /// The values to sort by, one for each element of the list, set or sorted set; none if they are not needed.
+    /// The values to sort by, one for each element of the list, set or sorted set. Empty if none are needed.
     pub fn lookups(&self, source: &Draft) -> Vec<Lookup> {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -116,7 +119,7 @@ impl Sorting {
         }
     }
 
-    /// The memory that [`Sorting::lookups`] takes, in bytes, without the values that are looked up.
+    /// The memory that [`Sorting::lookups`] allocates, in bytes, excluding the values that are looked up.
     pub fn lookups_bytes(&self, source: &Draft) -> usize {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -127,7 +130,7 @@ impl Sorting {
         }
     }
 
-    /// Sorts. `weights` are the values of [`Sorting::lookups`], in the same order.
+    /// Sorts `source`. `weights` are the values of [`Sorting::lookups`], in the same order.
     pub fn run(&self, source: &Draft, weights: &[Option<Vec<u8>>]) -> Result<Sorted, Refusal> {
         let kind = kind(source)?;
         let length = source.len(kind);
@@ -135,7 +138,7 @@ impl Sorting {
         let first = usize::try_from(first).unwrap_or(0).min(length);
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - first);
         let all = || elements(source, kind, 0, usize::MAX);
-        // What is stored, or what a script gets, is the same each time.
+        // Stored results and results for scripts must be deterministic.
         let is_ordered_set = kind == Kind::Set && (self.store.is_some() || self.is_for_script);
         let sorted: Vec<&[u8]> = match &self.by {
             By::Nothing if is_ordered_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
@@ -159,7 +162,7 @@ impl Sorting {
         Sorted { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
     }
 
-    /// By numbers, and then by the elements. What is not there weighs 0.
+    /// Sorts by numeric weight, then by element. A missing weight counts as 0.
     fn sort_by_number<'a>(
         &self,
         pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
@@ -174,7 +177,7 @@ impl Sorting {
         }))
     }
 
-    /// The elements by their weights; equal ones stay in their order.
+    /// Sorts the elements by weight. The sort is stable.
     fn sort<'a, W>(
         &self,
         pairs: impl Iterator<Item = (W, &'a [u8])>,
@@ -190,8 +193,8 @@ impl Sorting {
 }
 
 impl Sorted {
-    /// The memory that `GET` options add to [`Sorted::lookups`] and [`Sorted::values`], in bytes, without the values that are
-    /// looked up.
+    /// The memory that `GET` options add to [`Sorted::lookups`] and [`Sorted::values`], in bytes, excluding
+    /// the values that are looked up.
     pub fn get_bytes(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
         let bytes = self.get.iter().map(|get| match get {
@@ -204,7 +207,7 @@ impl Sorted {
         })
     }
 
-    /// The values to answer.
+    /// The values that the caller must read for the `GET` options.
     pub fn lookups(&self) -> Vec<Lookup> {
         let patterns = |element| {
             self.get.iter().filter_map(move |get| match get {
@@ -215,7 +218,7 @@ impl Sorted {
         self.elements.iter().flat_map(|element| patterns(element)).collect()
     }
 
-    /// What is answered or stored. `looked_up` are the values of [`Sorted::lookups`], in the same order.
+    /// The values to return or store. `looked_up` are the values of [`Sorted::lookups`], in the same order.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
             return self.elements.into_iter().map(Some).collect();
@@ -232,7 +235,7 @@ impl Sorted {
         values
     }
 
-    /// [`Sorted::values`] as an answer.
+    /// [`Sorted::values`] as a reply.
     pub fn answer(self, looked_up: Vec<Option<Vec<u8>>>) -> Answer {
         let values = self.values(looked_up).into_iter();
         Answer::Array(values.map(|value| value.map_or(Answer::Nil, Answer::Bytes)).collect())
@@ -240,7 +243,7 @@ impl Sorted {
 }
 
 impl Pattern {
-    /// `None` if there is no star.
+    /// Returns `None` if the pattern has no `*`.
     fn parse(pattern: &[u8]) -> Option<Pattern> {
         let star = pattern.iter().position(|&byte| byte == b'*')?;
         let (before, rest) = pattern.split_at_checked(star)?;
@@ -251,7 +254,7 @@ impl Pattern {
         Some(Pattern { before: before.to_vec(), after: after.to_vec(), field: field.map(<[u8]>::to_vec) })
     }
 
-    /// The memory that the lookups of `count` elements take, which are `element_bytes` long together.
+    /// The memory for the lookups of `count` elements with a total length of `element_bytes`.
     fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
         let own = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
         count.saturating_mul(size_of::<Lookup>() + own).saturating_add(element_bytes)
@@ -262,13 +265,13 @@ impl Pattern {
     }
 }
 
-/// What `source` is: a list if it is nothing.
+/// The type of `source`. A missing key counts as a list.
 fn kind(source: &Draft) -> Result<Kind, Refusal> {
     let kinds = [Kind::List, Kind::Set, Kind::SortedSet];
     kinds.into_iter().find(|kind| source.require(*kind).is_ok()).ok_or(Refusal::WRONG_TYPE)
 }
 
-/// The elements, or members by score, from number `first` on.
+/// Up to `count` elements from index `first`; those of a sorted set in score order.
 fn elements(source: &Draft, kind: Kind, first: usize, count: usize) -> impl Iterator<Item = &[u8]> {
     let (by_place, by_score) = match kind {
         Kind::SortedSet => (None, Some(source.by_score(first))),
@@ -283,7 +286,7 @@ mod tests {
     use super::*;
     use crate::testing::{Keys, show, words};
 
-    /// The answer of `SORT key options`: key `w_b` is `value b`, and so on, but there is none for `c`.
+    /// The reply to `SORT key options`, where key `w_b` has the value `b` and so on, but `w_c` is missing.
     fn sort(keys: &Keys, line: &str) -> String {
         let words = words(line);
         let read = |lookups: Vec<Lookup>| {

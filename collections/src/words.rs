@@ -1,4 +1,5 @@
-//! Reading arguments: names of options, and numbers as Redis takes them. [`extended`](crate::extended) reads those of greater precision.
+//! Argument parsing: option names, and numbers by Redis's rules. [`extended`](crate::extended) parses
+//! extended-precision floats.
 
 use std::ops::Range;
 
@@ -8,50 +9,51 @@ use rustc_apfloat::{Float, Round};
 
 use crate::Refusal;
 
-/// Whether `word` is `name`, in any case.
+/// Whether `word` equals `name`, ignoring case.
 pub(crate) fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
-/// A whole number of 64 bits.
+/// Parses a signed 64-bit integer.
 pub(crate) fn integer(word: &[u8]) -> Result<i64, Refusal> {
     parse_integer(word).ok_or(Refusal::NOT_AN_INTEGER)
 }
 
-/// A whole number of which the negative is one, too.
+/// Parses a signed 64-bit integer that can be negated without overflow.
 pub(crate) fn negatable(word: &[u8]) -> Result<i64, Refusal> {
     let text = "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
     integer(word).and_then(|number| if number == i64::MIN { Err(Refusal::text(text)) } else { Ok(number) })
 }
 
-/// A whole number of `least` or more. All else is refused in the words `text`.
+/// Parses an integer of at least `least`. Any other input fails with the message `text`.
 pub(crate) fn at_least(least: i64, word: &[u8], text: &'static str) -> Result<usize, Refusal> {
     let number = parse_integer(word).filter(|number| *number >= least);
     number.and_then(|number| usize::try_from(number).ok()).ok_or(Refusal::text(text))
 }
 
-/// How many elements are wanted.
+/// Parses a non-negative element count.
 pub(crate) fn count(word: &[u8]) -> Result<usize, Refusal> {
     at_least(0, word, "ERR value is out of range, must be positive")
 }
 
-/// How many elements `size` allows, whatever its sign.
+/// The absolute value of `size`, as an element count.
 pub(crate) fn magnitude(size: i64) -> usize {
     usize::try_from(size.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
-/// Which of `length` elements `index` means, if any: negative ones count from the end.
+/// Resolves `index` among `length` elements. Negative indexes count from the end; `None` if that is before
+/// the first element.
 pub(crate) fn rank(index: i64, length: usize) -> Option<usize> {
     if index < 0 { length.checked_sub(magnitude(index)) } else { Some(magnitude(index)) }
 }
 
-/// Which of `length` elements are between `start` and `stop`; both are in it.
+/// Resolves the inclusive range from `start` to `stop` among `length` elements.
 pub(crate) fn ranks(start: i64, stop: i64, length: usize) -> Range<usize> {
     let end = rank(stop, length).map_or(0, |stop| stop.saturating_add(1).min(length));
     rank(start, length).unwrap_or(0).min(end)..end
 }
 
-/// A number; not `nan`, nor what is out of range.
+/// Parses a float. Rejects `nan` and values out of range.
 pub(crate) fn double(word: &[u8]) -> Result<f64, Refusal> {
     match parse(word) {
         Some((number, false)) => Ok(number),
@@ -59,17 +61,18 @@ pub(crate) fn double(word: &[u8]) -> Result<f64, Refusal> {
     }
 }
 
-/// A bound of a range. Redis is lenient there: what is too great is infinite.
+/// Parses a range bound. Redis is lenient here: a value that overflows is infinite.
 pub(crate) fn bound(word: &[u8]) -> Option<f64> {
     lenient(word).map(|(number, _)| number)
 }
 
-/// A value that elements are sorted by.
+/// Parses a weight for `SORT`.
 pub(crate) fn weight(word: &[u8]) -> Option<f64> {
     lenient(word).filter(|(number, is_lost)| !is_lost && !number.is_subnormal()).map(|(number, _)| number)
 }
 
-/// As [`parse`]. But nothing is 0, spaces may come first, and what follows a zero byte is not looked at.
+/// Like [`parse`], but an empty string is 0, leading whitespace is skipped, and the input ends at a zero
+/// byte.
 fn lenient(word: &[u8]) -> Option<(f64, bool)> {
     let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
     if word.is_empty() {
@@ -80,7 +83,7 @@ fn lenient(word: &[u8]) -> Option<(f64, bool)> {
     parse(word.get(start..)?)
 }
 
-/// What C's `strtod` makes of all of `text`, unless it is `nan`; and whether it is out of range.
+/// Parses all of `text` like C's `strtod`, rejecting `nan`. Also returns whether the value was out of range.
 fn parse(text: &[u8]) -> Option<(f64, bool)> {
     let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);

@@ -1,7 +1,7 @@
-//! The elements of a key, with changes laid over them.
+//! A key's elements with an overlay of uncommitted changes.
 //!
-//! Others share the elements, so to change them is to copy parts of them. Who looks at elements by name, counts them or takes them from an end
-//! does without. The first who asks for an order after a change has them merged.
+//! The base elements are shared and copy-on-write, so modifying them is expensive. Lookups by name, counts
+//! and pops avoid that cost. The overlay is merged lazily, on the first ordered access after a change.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -13,18 +13,19 @@ use super::{End, OWN};
 #[derive(Clone, Debug)]
 pub(super) struct Overlay {
     base: Elements,
-    /// What is at a place now, if that was changed.
+    /// The new state of each changed element ID; `None` if removed.
     changed: BTreeMap<Place, Option<Element>>,
-    /// How many elements there are more than in `base`, or fewer, by kind.
+    /// The change in element count relative to `base`, by kind.
     grown: [isize; Kind::COUNT],
-    /// Whether something is there that was not, or is another.
+    /// Whether any element was added or replaced.
     has_new: bool,
-    /// How many elements of `base` are gone from each end, at least.
+    /// A lower bound on the number of `base` elements removed from each end.
     gone: BTreeMap<(Kind, End), usize>,
-    /// How far out a list reaches at each end, for those who push there.
+    /// The outermost element ID (its upper half) at each end of a list, cached for pushes.
     reach: BTreeMap<End, Option<u64>>,
     merged: OnceCell<Elements>,
-    /// What is left of a list beside its middle, for floors. Nothing changes after that.
+    /// The state of each side of a list, cached for computing trim watermarks. No changes may follow once it
+    /// is set.
     sides: [OnceCell<Side>; 2],
 }
 
@@ -42,7 +43,7 @@ impl Overlay {
         }
     }
 
-    /// All elements.
+    /// All elements, with the changes merged in.
     pub(super) fn all(&self) -> &Elements {
         if self.changed.is_empty() {
             return &self.base;
@@ -54,7 +55,7 @@ impl Overlay {
         })
     }
 
-    /// What is at each place that was changed.
+    /// The new state of each changed element ID.
     pub(super) fn changed(&self) -> impl Iterator<Item = (Place, Option<&Element>)> {
         self.changed.iter().map(|(place, element)| (*place, element.as_ref()))
     }
@@ -63,7 +64,7 @@ impl Overlay {
         self.changed.get(&place).map_or_else(|| self.base.get(place), Option::as_ref)
     }
 
-    /// There is `element` at `place` now, or nothing; `was_there` says whether there was one.
+    /// Sets or removes the element with ID `place`. `was_there` is whether it existed before.
     pub(super) fn put(&mut self, place: Place, element: Option<Element>, was_there: bool) {
         if let Some(grown) = self.grown.get_mut(place.kind as usize) {
             *grown += isize::from(element.is_some()) - isize::from(was_there);
@@ -79,24 +80,24 @@ impl Overlay {
         self.changed.insert(place, element);
     }
 
-    /// How many elements of `kind` there are.
+    /// Number of elements of `kind`.
     pub(super) fn len(&self, kind: Kind) -> usize {
         let grown = self.grown.get(kind as usize).copied().unwrap_or_default();
         self.base.len(kind).saturating_add_signed(grown)
     }
 
-    /// What it is; `None` if there is nothing.
+    /// The collection's kind, or `None` if it is empty.
     pub(super) fn kind(&self) -> Option<Kind> {
         let has_any = |kind: &Kind| self.len(*kind) > 0 || self.base.has_others(*kind);
         Kind::TYPES.into_iter().find(has_any)
     }
 
-    /// Whether all that is there is in `base`, and those that are not are known.
+    /// Whether all changes are removals and the overlay is not yet merged.
     fn has_only_lost(&self) -> bool {
         !self.has_new && self.merged.get().is_none()
     }
 
-    /// The first element of a list or the lowest member of a sorted set, or the last or highest.
+    /// The element at one end of a list, or the lowest or highest member of a sorted set.
     pub(super) fn outermost(&mut self, kind: Kind, end: End) -> Option<&Element> {
         if !self.has_only_lost() {
             return nth(self.all(), kind, end, 0);
@@ -110,14 +111,15 @@ impl Overlay {
         nth(&self.base, kind, end, *gone)
     }
 
-    /// The floor that says that `taken` was taken from a list, if no tombstone is needed: see [`Elements::floor_above`].
+    /// The trim watermark that records the removal of `taken` from a list, if it needs no tombstone. See
+    /// [`Elements::floor_above`].
     pub(super) fn floor_above(&self, taken: Place) -> Option<(Place, u64)> {
         let is_right = taken.halves().0 >= LIST_MIDDLE;
         let side = self.sides.get(usize::from(is_right))?;
         self.base.floor_above(taken, *side.get_or_init(|| self.base.side(is_right, &self.changed)))
     }
 
-    /// As [`Elements::outermost`].
+    /// A cached [`Elements::outermost`].
     pub(super) fn reach(&mut self, end: End, actor: u64) -> Option<u64> {
         if let Some(reach) = self.reach.get(&end) {
             return *reach;
@@ -127,19 +129,20 @@ impl Overlay {
         reach
     }
 
-    /// The element with this rank among those of `kind` that there were, if it is still there and nothing has come since.
+    /// The `base` element of `kind` at index `rank`, if it has not been removed and all changes are unmerged
+    /// removals.
     pub(super) fn former(&self, kind: Kind, rank: usize) -> Option<&Element> {
         let element = self.base.nth(kind, rank).filter(|_| self.has_only_lost())?;
         (!self.changed.contains_key(&element.place)).then_some(element)
     }
 
-    /// How many elements of `kind` there were.
+    /// Number of elements of `kind` in `base`.
     pub(super) fn former_len(&self, kind: Kind) -> usize {
         self.base.len(kind)
     }
 }
 
-/// The element that has `rank` others between itself and `end`.
+/// The element at index `rank`, counted from `end`.
 fn nth(elements: &Elements, kind: Kind, end: End, rank: usize) -> Option<&Element> {
     let rank = match end {
         End::Left => rank,

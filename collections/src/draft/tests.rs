@@ -1,4 +1,4 @@
-//! Lists are as lists are, whoever changes them, and stay small.
+//! Lists behave like a reference model under any mix of writers, and their row count stays small.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ enum Step {
     Insert(usize),
     Set(usize),
     Remove(usize),
-    /// What has changed is accepted, and a new command begins.
+    /// Commits the changes and starts a new command.
     Accept,
 }
 
@@ -30,13 +30,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..400)
 }
 
-/// The key at time `now`, for a node.
+/// A write set on `elements` for `actor` at time `now`.
 fn draft(elements: Elements, now: u64, actor: u64) -> Draft {
     let around = Surroundings { now: UnixMillis(now), actor, random: 0 };
     Draft::new(elements, None, around)
 }
 
-/// What the key has once the change is accepted, and how many rows that took.
+/// Applies the write set to `elements`, and returns the number of rows written.
 fn accept(draft: Draft, elements: &mut Elements, clock: u64) -> usize {
     let patch = draft.into_patch().into_bytes();
     let rows = Patch::read(&patch, Version::ZERO).unwrap();
@@ -95,7 +95,7 @@ proptest! {
 }
 
 proptest! {
-    /// Two nodes lead a list by turns, or both at once while they do not hear each other.
+    /// Two nodes act as a list's primary, either alternately or concurrently during a network partition.
     #[test]
     fn what_was_pushed_is_there_until_somebody_has_taken_it(
         steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_a_command in 0u64..3
@@ -117,7 +117,7 @@ proptest! {
                     popped.insert(value);
                 }
                 _ => {
-                    // They hear of each other's rows, and take them in by places.
+                    // The nodes exchange their rows and merge them by element ID.
                     let all = sides.clone();
                     for (side, other) in [(0, 1), (1, 0)] {
                         for (place, version, content) in all[other].rows() {
@@ -135,7 +135,7 @@ proptest! {
             }
             log.push((version, patch));
         }
-        // Whoever hears of all has the same, in whatever order.
+        // Applying all rows gives the same state in any order.
         let by_rows = log.iter().rev().fold(Elements::default(), |mut elements, (version, patch)| {
             for row in Patch::read(patch, *version).unwrap().into_iter().rev() {
                 elements.put(row.place, *version, row.content);
@@ -161,7 +161,7 @@ fn a_queue_that_has_run_for_a_year_has_no_more_rows_than_elements() {
     for (push, pop) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {
         let mut elements = Elements::default();
         for number in 0..STEPS {
-            // Many in a millisecond, and then none for long.
+            // Bursts within one millisecond, separated by long pauses.
             let now = number / 1_000 * 1_000 * STEP_MS;
             let mut list = draft(elements.clone(), now, 7);
             if number % 20 < 10 {

@@ -1,4 +1,4 @@
-//! `LPUSH` and its kin.
+//! List commands.
 
 use std::ops::Range;
 
@@ -27,7 +27,7 @@ pub(crate) const COMMANDS: &[Command] = &[
 const KIND: Kind = Kind::List;
 
 impl End {
-    /// `LEFT` or `RIGHT`.
+    /// Parses `LEFT` or `RIGHT`.
     pub fn parse(word: &[u8]) -> Result<End, Refusal> {
         match word {
             _ if is(word, "left") => Ok(End::Left),
@@ -37,22 +37,22 @@ impl End {
     }
 }
 
-/// `LPUSH key element …`: how long the list is then.
+/// `LPUSH key element …`: returns the new length.
 fn lpush(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     push(key, words, End::Left)
 }
 
-/// `RPUSH key element …`: how long the list is then.
+/// `RPUSH key element …`: returns the new length.
 fn rpush(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     push(key, words, End::Right)
 }
 
-/// `LPUSHX key element …`: as `LPUSH` if there is a list.
+/// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
 fn lpushx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     push(key, if key.len(KIND) == 0 { &[] } else { words }, End::Left)
 }
 
-/// `RPUSHX key element …`: as `RPUSH` if there is a list.
+/// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
 fn rpushx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     push(key, if key.len(KIND) == 0 { &[] } else { words }, End::Right)
 }
@@ -63,12 +63,12 @@ fn push(key: &mut Draft, elements: &[&[u8]], end: End) -> Result<Answer, Refusal
     Ok(Answer::count(key.len(KIND)))
 }
 
-/// `LPOP key [count]`: what was removed.
+/// `LPOP key [count]`: returns the removed elements.
 fn lpop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     pop(key, words, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
-/// `RPOP key [count]`: what was removed, the last first.
+/// `RPOP key [count]`: returns the removed elements, last first.
 fn rpop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     pop(key, words, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
@@ -116,7 +116,7 @@ fn lrange(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::Array(elements.map(|element| Answer::bytes(element.value())).collect()))
 }
 
-/// `LTRIM key start stop`: keeps what `LRANGE` would answer.
+/// `LTRIM key start stop`: keeps the elements that `LRANGE` would return.
 fn ltrim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let range = range(key, words)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
@@ -140,7 +140,7 @@ fn lset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     }
 }
 
-/// `LINSERT key BEFORE|AFTER pivot element`: how long the list is then; -1 if there is no pivot.
+/// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
 fn linsert(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[side, pivot, element] = words else { return Err(Refusal::SYNTAX) };
     let is_after = is(side, "after");
@@ -156,7 +156,8 @@ fn linsert(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::count(key.len(KIND)))
 }
 
-/// `LREM key count element`: removes the first so many, or the last if `count` is negative, or all if it is 0. Answers how many.
+/// `LREM key count element`: removes the first `count` matches, the last ones if `count` is negative, or all
+/// if it is 0. Returns the number removed.
 fn lrem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[count, element] = words else { return Err(Refusal::SYNTAX) };
     let count = integer(count)?;
@@ -170,7 +171,7 @@ fn lrem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::count(removed))
 }
 
-/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: where it is.
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the indexes of the matches.
 fn lpos(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let Some((element, options)) = words.split_first() else { return Err(Refusal::SYNTAX) };
     let (mut first, mut count, mut compared) = (1, None, 0);
@@ -200,7 +201,7 @@ fn lpos(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     })
 }
 
-/// The `RANK` of `LPOS`: from which match on, counted from 1, or from the end and -1.
+/// Parses the `RANK` of `LPOS`: the first match to return, counted from 1 at the head or from -1 at the tail.
 fn match_rank(word: &[u8]) -> Result<i64, Refusal> {
     match negatable(word)? {
         0 => Err(Refusal::text(
@@ -211,7 +212,7 @@ fn match_rank(word: &[u8]) -> Result<i64, Refusal> {
     }
 }
 
-/// Which elements `start` and `stop` mean; both are in it.
+/// The indexes from `start` to `stop`, inclusive.
 fn range(key: &Draft, words: &[&[u8]]) -> Result<Range<usize>, Refusal> {
     let &[start, stop] = words else { return Err(Refusal::SYNTAX) };
     let (start, stop) = (integer(start)?, integer(stop)?);
@@ -219,7 +220,7 @@ fn range(key: &Draft, words: &[&[u8]]) -> Result<Range<usize>, Refusal> {
     Ok(words::ranks(start, stop, key.len(KIND)))
 }
 
-/// All elements with their ranks, seen from `end`.
+/// All elements with their indexes, starting at `end`.
 fn ranked(key: &Draft, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
     match end {
         End::Left => Box::new(key.iter(KIND, 0).enumerate()),

@@ -5,7 +5,7 @@ use crate::{Answer, Draft, Refusal};
 
 use super::KIND;
 
-/// What `ZADD` is told to do.
+/// The flags of `ZADD`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
     pub(crate) nx: bool,
@@ -16,13 +16,13 @@ pub(crate) struct Options {
     pub(crate) incr: bool,
 }
 
-/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: how many are new; with `CH`, how many have
-/// changed; with `INCR`, the new score.
+/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added; with `CH`,
+/// added or updated; with `INCR`, the new score.
 pub(super) fn zadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     parse(key, words, Options::default())
 }
 
-/// `ZINCRBY key increment member`: the new score.
+/// `ZINCRBY key increment member`: returns the new score.
 pub(super) fn zincrby(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     parse(key, words, Options { incr: true, ..Options::default() })
 }

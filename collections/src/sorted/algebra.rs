@@ -1,4 +1,5 @@
-//! `ZUNION` and its kin: sorted sets made of several. A set counts as a sorted set where each score is 1.
+//! Union, intersection and difference of sorted sets. A plain set counts as a sorted set in which every score
+//! is 1.
 
 use gyre_storage::{Element, Kind, score_key};
 
@@ -52,7 +53,7 @@ enum Operation {
     Difference,
 }
 
-/// The keys of `[destination] numkeys key …`.
+/// Key positions for `[destination] numkeys key …`.
 fn keys(words: &[&[u8]], name: &str, destination: Option<usize>) -> Result<Keys, Refusal> {
     let first = destination.map_or(1, |at| at + 2);
     let numkeys = integer(words.get(first - 1).ok_or(Refusal::SYNTAX)?)?;
@@ -64,7 +65,7 @@ fn keys(words: &[&[u8]], name: &str, destination: Option<usize>) -> Result<Keys,
     Ok(Keys { destination, sources: first..end })
 }
 
-/// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]` and its kin.
+/// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, `ZINTER` and `ZDIFF`.
 fn tell(keys: &[Draft], words: &[&[u8]], operation: Operation) -> Result<Combined, Refusal> {
     let options = words.get(1 + keys.len()..).unwrap_or_default();
     let (mut found, with_scores) = combine(keys, options, operation, true)?;
@@ -72,20 +73,22 @@ fn tell(keys: &[Draft], words: &[&[u8]], operation: Operation) -> Result<Combine
     Ok(Combined::told(members(found.into_iter(), with_scores)))
 }
 
-/// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]` and its kin: how many members there are.
+/// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
+/// `ZDIFFSTORE`: returns the size of the result.
 fn store(keys: &[Draft], words: &[&[u8]], operation: Operation) -> Result<Combined, Refusal> {
     let options = words.get(2 + keys.len()..).unwrap_or_default();
     Ok(stored(combine(keys, options, operation, false)?.0.into_iter()))
 }
 
-/// `ZINTERCARD numkeys key … [LIMIT limit]`: how many members all have.
+/// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
 fn zintercard(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
     let sources = sources(keys)?;
     let limit = limit(words.get(1 + keys.len()..).unwrap_or_default())?;
     Ok(Combined::told(Answer::count(inter(&sources).take(limit).count())))
 }
 
-/// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: how many members there are.
+/// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size
+/// of the result.
 fn zrangestore(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
     let ([source], [_, _, range @ ..]) = (keys, words) else { return Err(Refusal::SYNTAX) };
     let (found, _) = select(source, range, Form::ZRANGESTORE)?;
@@ -101,7 +104,8 @@ fn sources(keys: &[Draft]) -> Result<Vec<Source<'_>>, Refusal> {
     keys.iter().map(|key| Source::new(key, &[KIND, Kind::Set])).collect()
 }
 
-/// Names and scores in any order, and whether the scores are wanted. That may be only if `may_tell_scores`.
+/// Returns the resulting members and scores, unordered, and whether `WITHSCORES` was given. That option is
+/// accepted only if `may_tell_scores`.
 fn combine<'a>(
     keys: &'a [Draft],
     mut options: &[&[u8]],
@@ -138,7 +142,7 @@ fn combine<'a>(
     }
     let mut weighed: Vec<Weighed> =
         sources.iter().zip(weights).map(|(source, weight)| Weighed { source: *source, weight }).collect();
-    // The order decides how sums are rounded.
+    // The order of the sources determines how sums are rounded.
     weighed.sort_by_key(|weighed| weighed.source.len());
     let found = match operation {
         Union => union(&weighed, aggregate),
@@ -148,14 +152,14 @@ fn combine<'a>(
     Ok((found, with_scores))
 }
 
-/// What becomes of two scores of one member.
+/// Combines two scores of the same member.
 type Aggregate = fn(f64, f64) -> f64;
 
 fn sum(one: f64, other: f64) -> f64 {
     or_zero(one + other)
 }
 
-/// Where infinities cancel each other Redis says 0.
+/// Maps NaN to 0, as Redis does when infinities cancel.
 fn or_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -164,7 +168,7 @@ fn score_of(member: &Element) -> f64 {
     if member.place.kind == Kind::Set { 1.0 } else { member.score() }
 }
 
-/// A source, and what its scores are multiplied with.
+/// A source and the weight by which its scores are multiplied.
 #[derive(Clone, Copy, Debug)]
 struct Weighed<'a> {
     source: Source<'a>,
@@ -176,7 +180,7 @@ impl<'a> Weighed<'a> {
         self.source.iter().map(move |member| (member, or_zero(self.weight * score_of(member))))
     }
 
-    /// The score of the member that has the name of `member`.
+    /// The weighted score of `member` in this source, if it is present.
     fn score(self, member: &Element) -> Option<f64> {
         self.source.get(member).map(|member| self.weight * score_of(member))
     }

@@ -1,4 +1,4 @@
-//! `ZADD` and its kin.
+//! Sorted set commands.
 
 mod add;
 mod algebra;
@@ -44,7 +44,7 @@ pub(crate) const KIND: Kind = Kind::SortedSet;
 /// The name and the score of a member.
 pub(crate) type Scored<'a> = (&'a [u8], f64);
 
-/// Members, perhaps with their scores.
+/// A reply that lists members, optionally with their scores.
 fn members<'a>(members: impl Iterator<Item = Scored<'a>>, with_scores: bool) -> Answer {
     if with_scores {
         Answer::Pairs(
@@ -59,7 +59,7 @@ pub(crate) fn scored(member: &Element) -> Scored<'_> {
     (member.name(), member.score())
 }
 
-/// `ZREM key member …`: how many were there.
+/// `ZREM key member …`: returns the number of members removed.
 fn zrem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     key.require(KIND)?;
     Ok(Answer::count(words.iter().filter(|name| key.remove(KIND, name)).count()))
@@ -84,7 +84,7 @@ fn zcard(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::count(key.len(KIND)))
 }
 
-/// `ZRANK key member [WITHSCORE]`, or `ZREVRANK`: how many come before it.
+/// `ZRANK key member [WITHSCORE]`, or `ZREVRANK`: returns the number of members before `member`.
 fn rank(key: &Draft, words: &[&[u8]], is_reversed: bool) -> Result<Answer, Refusal> {
     let (&name, with_score) = match words {
         [name] => (name, false),

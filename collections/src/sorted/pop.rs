@@ -15,7 +15,7 @@ pub(super) fn pop(key: &mut Draft, words: &[&[u8]], is_max: bool) -> Result<Answ
     key.require(KIND)?;
     let popped = key.pop(KIND, if is_max { End::Right } else { End::Left }, count.unwrap_or(1));
     Ok(match (members(popped.iter().map(scored), true), count) {
-        // One member is not nested.
+        // Without a count, the member and its score form a flat array.
         (Answer::Pairs(pair), None) => Answer::Array(pair),
         (pairs, _) => pairs,
     })

@@ -1,4 +1,4 @@
-//! Ranges of a sorted set: by rank, by score, and by name among members of one score.
+//! Range queries on a sorted set: by rank, by score, and lexicographic among members with equal scores.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use crate::{Answer, Draft, Refusal};
 
 use super::{KIND, members, scored};
 
-/// What the bounds of a range are.
+/// The type of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -17,12 +17,12 @@ pub(super) enum By {
     Name,
 }
 
-/// What a command has decided about its range; what is `None` its options decide.
+/// The range options that a command implies. Fields that are `None` are set by its arguments.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Form {
     by: Option<By>,
     is_reversed: Option<bool>,
-    /// Whether it may have `WITHSCORES`.
+    /// Whether `WITHSCORES` is allowed.
     has_scores: bool,
 }
 
@@ -40,19 +40,19 @@ impl Form {
     }
 }
 
-/// Where a range begins or ends: between two members.
+/// A range boundary, which lies between two members.
 #[derive(Clone, Copy, Debug)]
 enum Cut<'a> {
-    /// After lower scores, and after this one if the flag is set.
+    /// Before members with this score, or after them if the flag is set.
     Score(f64, bool),
-    /// After lesser names, and after this one if the flag is set.
+    /// Before the member with this name, or after it if the flag is set.
     Name(&'a [u8], bool),
     First,
     Last,
 }
 
 impl Cut<'_> {
-    /// How many members are before it.
+    /// The number of members before the boundary.
     fn rank(self, key: &Draft) -> usize {
         key.score_rank(|score, name| match self {
             Cut::Score(at, is_behind) => score < at || is_behind && score == at,
@@ -63,7 +63,7 @@ impl Cut<'_> {
     }
 }
 
-/// A range, as it is written.
+/// The parsed bounds of a range.
 #[derive(Clone, Copy, Debug)]
 enum Bounds<'a> {
     Ranks(i64, i64),
@@ -83,7 +83,7 @@ impl<'a> Bounds<'a> {
         Ok(Bounds::Cuts(start, stop))
     }
 
-    /// The ranks of the members in it. If `is_reversed`, ranks are written from the last member on.
+    /// The ranks of the members in the range. If `is_reversed`, rank bounds count from the last member.
     fn ranks(self, key: &Draft, is_reversed: bool) -> Range<usize> {
         let length = key.len(KIND);
         match self {
@@ -99,7 +99,7 @@ impl<'a> Bounds<'a> {
     }
 }
 
-/// `1`, or `(1` for what is beyond.
+/// Parses a score bound: `1` is inclusive, `(1` exclusive.
 fn score_cut(word: &[u8], is_stop: bool) -> Option<Cut<'_>> {
     match word.strip_prefix(b"(") {
         Some(score) => Some(Cut::Score(bound(score)?, !is_stop)),
@@ -107,7 +107,7 @@ fn score_cut(word: &[u8], is_stop: bool) -> Option<Cut<'_>> {
     }
 }
 
-/// `[a`, or `(a` for what is beyond; `-` and `+` for the first and the last.
+/// Parses a lexicographic bound: `[a` is inclusive, `(a` exclusive, and `-` and `+` are the two ends.
 fn name_cut(word: &[u8], is_stop: bool) -> Option<Cut<'_>> {
     match word {
         b"-" => Some(Cut::First),
@@ -118,7 +118,7 @@ fn name_cut(word: &[u8], is_stop: bool) -> Option<Cut<'_>> {
     }
 }
 
-/// The members that `words` ask for, in their order, and whether their scores are wanted, too:
+/// Returns the members that `words` select, in order, and whether `WITHSCORES` was given. The syntax is
 /// `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
 pub(super) fn select<'a>(
     key: &'a Draft,
@@ -157,7 +157,8 @@ pub(super) fn select<'a>(
     key.require(KIND)?;
 
     let Range { start, end } = bounds.ranks(key, is_reversed);
-    // A negative offset skips all, a negative count takes all. Among ranks there is no offset.
+    // A negative offset skips everything, and a negative count takes everything. Ranges by rank ignore the
+    // offset.
     let offset = if by == By::Rank { 0 } else { offset };
     let skipped = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
     let taken = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped);
@@ -175,7 +176,8 @@ pub(super) fn answer(key: &Draft, words: &[&[u8]], form: Form) -> Result<Answer,
     Ok(members(found.into_iter().map(scored), with_scores))
 }
 
-/// `ZREMRANGEBYRANK key start stop` and its kin: how many there were.
+/// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members
+/// removed.
 pub(super) fn remove(key: &mut Draft, words: &[&[u8]], by: By) -> Result<Answer, Refusal> {
     let ranks = ranks(key, words, by)?;
     let places: Vec<Place> = key.by_score(ranks.start).take(ranks.len()).map(|member| member.place).collect();

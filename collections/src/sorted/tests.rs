@@ -1,4 +1,4 @@
-//! What clients see of sorted sets, and what holds for all.
+//! Example replies and property tests for sorted sets.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Streams as Redis has them in its dump files.
+//! Converts streams to and from their representation in Redis's RDB files.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::state::{Consumer, Group, Head};
 use super::{entry, packed};
 use crate::{Draft, Surroundings};
 
-/// The stream that `key` is.
+/// Converts the stream in `key` to its RDB representation.
 pub(crate) fn dumped(key: &Draft) -> rdb::Stream {
     let entries = key.iter(Kind::Entry, 0).map(|element| rdb::StreamEntry {
         id: entry::id_of(element).0,
@@ -48,7 +48,7 @@ fn dumped_group(key: &Draft, group: &Group) -> rdb::Group {
     rdb::Group { name: group.name.clone(), last_id: group.last.0, read: group.read, consumers, pending }
 }
 
-/// The elements of a key that is `stream`, as [`packed`] has them.
+/// Converts `stream` to the elements of a key, in the format of [`packed`].
 pub(crate) fn restored(stream: &rdb::Stream, now: UnixMillis) -> Vec<(Vec<u8>, Vec<u8>)> {
     let key = &mut Draft::new(Elements::default(), None, Surroundings { now, actor: 0, random: 0 });
     for entry in &stream.entries {

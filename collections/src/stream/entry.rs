@@ -1,5 +1,6 @@
-//! Entries. The value of an element is the words of its entry, each behind its length (varint). Its name is the rank of who has added it, or empty
-//! if that is 0: [`super::state::Group::marks`] asks.
+//! Stream entries, stored as elements. An element's value holds the entry's fields and values, each prefixed
+//! with its length (varint). Its name is the rank of the primary that added it, or empty for rank 0;
+//! [`super::state::Group::marks`] depends on that rank.
 
 use gyre_storage::{Element, Kind, Place, varint};
 
@@ -14,12 +15,12 @@ pub(super) fn id_of(entry: &Element) -> Id {
     Id(entry.place.at)
 }
 
-/// The rank of who has added it.
+/// The rank of the primary that added the entry.
 pub(super) fn writer(entry: &Element) -> u8 {
     entry.name().first().copied().unwrap_or(0)
 }
 
-/// There is an entry with these fields and values.
+/// Stores an entry with these fields and values.
 pub(super) fn add(key: &mut Draft, id: Id, words: &[&[u8]]) {
     let mut value = Vec::with_capacity(words.iter().map(|word| word.len() + 2).sum());
     for word in words {
@@ -30,7 +31,7 @@ pub(super) fn add(key: &mut Draft, id: Id, words: &[&[u8]]) {
     key.put_at(place(id), if rank == 0 { &[] } else { std::slice::from_ref(&rank) }, &value);
 }
 
-/// Its fields and values.
+/// The entry's fields and values, alternating.
 pub(super) fn words(entry: &Element) -> impl Iterator<Item = &[u8]> {
     let mut rest = entry.value();
     std::iter::from_fn(move || {
@@ -41,22 +42,22 @@ pub(super) fn words(entry: &Element) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The same as an answer.
+/// The entry's fields and values, as a reply.
 pub(super) fn fields(entry: &Element) -> Answer {
     Answer::Array(words(entry).map(Answer::bytes).collect())
 }
 
-/// Its ID, and its fields and values.
+/// The entry's ID with its fields and values, as a reply.
 pub(super) fn told(entry: &Element) -> Answer {
     Answer::Array(vec![Answer::Bytes(id_of(entry).text()), fields(entry)])
 }
 
-/// How many entries are before `id`.
+/// The number of entries before `id`.
 pub(super) fn rank_of(key: &Draft, id: Id) -> usize {
     key.rank_of(place(id))
 }
 
-/// How many entries are up to `id`.
+/// The number of entries up to and including `id`.
 pub(super) fn rank_behind(key: &Draft, id: Id) -> usize {
     id.next().map_or(key.len(Kind::Entry), |next| rank_of(key, next))
 }

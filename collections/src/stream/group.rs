@@ -1,4 +1,4 @@
-//! `XGROUP`. The first word is the key's name.
+//! `XGROUP` subcommands. The first argument is the key's name.
 
 use super::id::Id;
 use super::shown;
@@ -12,7 +12,7 @@ const NO_KEY: Refusal = Refusal::text(
      empty stream automatically.",
 );
 
-/// The options behind an ID.
+/// The options that follow the ID.
 #[derive(Default)]
 struct Options {
     may_create: bool,
@@ -63,7 +63,8 @@ pub(super) fn create(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal
         Head::change(key, key.rank(), |_| {});
     }
     let mut group = Group::new(name);
-    // The other side of a partition may have delivered something while it was destroyed here.
+    // Remove leftovers: the other side of a partition may have delivered entries while the group was
+    // destroyed here.
     group.remove(key);
     group.begin_at(key, start);
     group.read = options.read;
@@ -86,7 +87,7 @@ pub(super) fn set_id(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal
     Ok(Answer::Ok)
 }
 
-/// `XGROUP DESTROY key group`: whether there was one.
+/// `XGROUP DESTROY key group`: returns whether the group existed.
 pub(super) fn destroy(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[_, group] = words else { return Err(Refusal::OPTIONS) };
     if !require(key)? {
@@ -99,7 +100,7 @@ pub(super) fn destroy(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusa
     Ok(Answer::flag(group.is_some()))
 }
 
-/// `XGROUP CREATECONSUMER key group consumer`: whether it is new.
+/// `XGROUP CREATECONSUMER key group consumer`: returns whether the consumer was created.
 pub(super) fn create_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[name, group, consumer] = words else { return Err(Refusal::OPTIONS) };
     let group = find(key, name, group)?;
@@ -112,7 +113,7 @@ pub(super) fn create_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer
     Ok(Answer::flag(is_new))
 }
 
-/// `XGROUP DELCONSUMER key group consumer`: how many entries were pending with it.
+/// `XGROUP DELCONSUMER key group consumer`: returns the consumer's number of pending entries.
 pub(super) fn delete_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[name, group, consumer] = words else { return Err(Refusal::OPTIONS) };
     let group = find(key, name, group)?;
@@ -128,7 +129,7 @@ pub(super) fn delete_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer
     Ok(Answer::count(own.len()))
 }
 
-/// The group of an existing stream.
+/// Looks up a group. Fails if the stream or the group does not exist.
 fn find(key: &Draft, name: &[u8], group: &[u8]) -> Result<Group, Refusal> {
     if !require(key)? {
         return Err(NO_KEY);

@@ -1,4 +1,4 @@
-//! IDs of entries: a time in milliseconds, and a number among the entries of that time.
+//! Stream entry IDs: a time in milliseconds, and a sequence number within that millisecond.
 
 use gyre_storage::{RANK_SHIFT, UnixMillis};
 
@@ -6,12 +6,12 @@ use crate::Refusal;
 
 const INVALID: Refusal = Refusal::text("ERR Invalid stream ID specified as stream command argument");
 
-/// The ID of an entry. They sort as numbers do.
+/// The ID of a stream entry. IDs are ordered numerically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Id(pub(super) u128);
 
 impl Id {
-    /// No entry has it.
+    /// `0-0`, which is never the ID of an entry.
     pub(super) const ZERO: Id = Id(0);
     pub(super) const MAX: Id = Id(u128::MAX);
 
@@ -19,21 +19,22 @@ impl Id {
         Id(u128::from(ms) << 64 | u128::from(sequence))
     }
 
-    /// The time, and the number.
+    /// The time and the sequence number.
     pub(super) fn parts(self) -> (u64, u64) {
         let half = |shift: u32| u64::try_from(self.0 >> shift & u128::from(u64::MAX)).unwrap_or_default();
         (half(64), half(0))
     }
 
-    /// The next one, if there is one.
+    /// The next ID; `None` after the maximum.
     pub(super) fn next(self) -> Option<Id> {
         self.0.checked_add(1).map(Id)
     }
 
-    /// The ID of a new entry behind `last`, given by a leader of this rank.
+    /// Generates an ID greater than `last` on a primary of rank `rank`.
     ///
-    /// Each rank has numbers of its own, four billion for each millisecond. So if two nodes lead a stream at once, as they cannot hear
-    /// each other, they never give the same ID. If `last` is beyond its numbers the leader goes a millisecond ahead.
+    /// Each primary rank owns four billion sequence numbers per millisecond, so two primaries on different
+    /// sides of a partition never generate the same ID. If `last` is beyond the rank's sequence numbers, the
+    /// ID moves to the next millisecond.
     pub(super) fn after(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
         let (ms, sequence) = last.parts();
         let first = first_of(rank);
@@ -47,7 +48,7 @@ impl Id {
         }
     }
 
-    /// The same for an entry of the time `ms`; `None` if there is no more.
+    /// Generates an ID greater than `last` with the time `ms`; `None` if there is none.
     pub(super) fn after_in(last: Id, ms: u64, rank: u8) -> Option<Id> {
         let (last_ms, sequence) = last.parts();
         let first = first_of(rank);
@@ -55,14 +56,14 @@ impl Id {
         Some(Id::new(ms, next)).filter(|id| *id > last)
     }
 
-    /// Reads `ms-sequence`, or `ms`, which then is `ms-missing`.
+    /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `missing`.
     pub(super) fn parse(word: &[u8], missing: u64) -> Result<Id, Refusal> {
         let (ms, sequence) = split(word);
         let sequence = sequence.map_or(Some(missing), number);
         number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
     }
 
-    /// As [`Id::parse`]; or `ms-*`, of which only the time is said.
+    /// Like [`Id::parse`], but also accepts `ms-*`, which gives only the time.
     pub(super) fn parse_open(word: &[u8]) -> Result<Wanted, Refusal> {
         match split(word) {
             (ms, Some(b"*")) => number(ms).map(Wanted::In).ok_or(INVALID),
@@ -70,7 +71,7 @@ impl Id {
         }
     }
 
-    /// As [`Id::parse`]; or `-` and `+`, the least and the greatest.
+    /// Like [`Id::parse`], but also accepts `-` and `+` for the minimum and the maximum.
     pub(super) fn parse_bound(word: &[u8], missing: u64) -> Result<Id, Refusal> {
         match word {
             b"-" => Ok(Id::ZERO),
@@ -79,7 +80,7 @@ impl Id {
         }
     }
 
-    /// The start of a range; with `(` before it the ID itself is not in it.
+    /// Parses the start of a range. A leading `(` makes it exclusive.
     pub(super) fn parse_start(word: &[u8]) -> Result<Id, Refusal> {
         match exclusive(word) {
             Some(word) => {
@@ -89,7 +90,7 @@ impl Id {
         }
     }
 
-    /// The end of a range, as [`Id::parse_start`].
+    /// Parses the end of a range, like [`Id::parse_start`].
     pub(super) fn parse_end(word: &[u8]) -> Result<Id, Refusal> {
         match exclusive(word) {
             Some(word) => {
@@ -100,14 +101,14 @@ impl Id {
         }
     }
 
-    /// As clients see it.
+    /// Formats the ID as `ms-sequence`.
     pub(super) fn text(self) -> Vec<u8> {
         let (ms, sequence) = self.parts();
         format!("{ms}-{sequence}").into_bytes()
     }
 }
 
-/// The ID that is wanted for a new entry.
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     /// `*`
@@ -117,7 +118,7 @@ pub(super) enum Wanted {
     Exactly(Id),
 }
 
-/// The first number of a rank.
+/// The first sequence number of a primary rank.
 fn first_of(rank: u8) -> u64 {
     u64::from(rank) << RANK_SHIFT
 }
@@ -133,7 +134,7 @@ fn split(word: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// A whole number without a sign, as Redis takes it.
+/// Parses an unsigned integer by Redis's rules.
 fn number(word: &[u8]) -> Option<u64> {
     let is_plain = word == b"0" || !word.starts_with(b"0") && word.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(word).ok().filter(|_| is_plain)?.parse().ok()

@@ -1,4 +1,4 @@
-//! `XINFO`. The first word is the key's name.
+//! `XINFO` subcommands. The first argument is the key's name.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,11 @@ use super::{NO_SUCH_KEY, trim};
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
-/// So many entries are told of unless `COUNT` says otherwise.
+/// Default `COUNT` of `XINFO STREAM … FULL`.
 const TOLD: usize = 10;
 
-/// What is known of a stream's entries, for `entries-read` and `lag`, which Redis only knows where nothing was deleted in between.
+/// The stream statistics behind `entries-read` and `lag`. As in Redis, those are known only if no entry in
+/// between was deleted.
 pub(super) struct Counts {
     head: Head,
     length: u64,
@@ -29,13 +30,13 @@ impl Counts {
         Counts { head: Head::of(key), length, first: first(key).unwrap_or_default() }
     }
 
-    /// Whether something may have been deleted from `start` on.
+    /// Whether an entry at or after `start` may have been deleted.
     fn has_gaps(&self, start: Id) -> bool {
         let deleted = self.head.deleted;
         self.length > 0 && deleted != Id::ZERO && self.first <= deleted && start <= deleted
     }
 
-    /// How many entries there have been up to `id`, if that can be told.
+    /// The number of entries ever added up to `id`, if it can be determined.
     fn up_to(&self, id: Id) -> Option<u64> {
         let Head { last, deleted, added } = self.head;
         if added == 0 || id == last || self.length == 0 && id < last {
@@ -49,7 +50,7 @@ impl Counts {
         }
     }
 
-    /// How many entries a group has read that had read `read`, and then `id`.
+    /// A group's `entries-read` after it reads `id`, given the previous value `read`.
     pub(super) fn read_after(&self, read: Option<u64>, id: Id) -> Option<u64> {
         match read {
             Some(read) if !self.has_gaps(id) => Some(read.saturating_add(1)),
@@ -126,7 +127,8 @@ pub(super) fn stream(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal
     Ok(Answer::Map(told.into_iter().flat_map(|(key, value)| [name(key), value]).collect()))
 }
 
-/// A group as `XINFO STREAM … FULL` tells it, with up to `count` pending entries of all and of each consumer.
+/// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
+/// consumer.
 fn in_full(key: &Draft, group: &Group, counts: &Counts, count: usize) -> Answer {
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
     let shares = shares(&pending);
@@ -159,7 +161,7 @@ fn in_full(key: &Draft, group: &Group, counts: &Counts, count: usize) -> Answer 
     ])
 }
 
-/// What is pending with each consumer.
+/// Groups the pending entries by consumer.
 fn shares(pending: &[Pending]) -> BTreeMap<&[u8], Vec<&Pending>> {
     let mut shares = BTreeMap::<&[u8], Vec<&Pending>>::new();
     pending.iter().for_each(|pending| shares.entry(&pending.consumer).or_default().push(pending));

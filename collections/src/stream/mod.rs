@@ -1,7 +1,8 @@
-//! `XADD` and its kin.
+//! Stream commands.
 //!
-//! An entry is an element at the place that its ID is. What a stream has beside them is in [`state`]. Commands that may have to name their key in
-//! an error, and all about groups, get it as their first word.
+//! An entry is an element whose element ID is the entry's ID. The stream's metadata is in [`state`]. Commands
+//! that may have to name their key in an error, and all consumer group commands, receive the key's name as
+//! their first argument.
 
 mod dump;
 mod entry;
@@ -50,7 +51,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     Command { name: "xinfo|consumers", run: info::consumers },
 ];
 
-/// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: the ID of the new entry.
+/// `XADD key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value …`: returns the ID of
+/// the new entry.
 fn xadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let (mut trim, mut may_create, mut rest) = (trim::Options::default(), true, words);
     let wanted = loop {
@@ -82,7 +84,7 @@ fn xadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     if !require(key)? && !may_create {
         return Ok(Answer::Nil);
     }
-    // An order is asked for before the first change: afterwards that takes a copy.
+    // Do ordered reads before the first write: afterward, they would force a copy of the elements.
     let (Head { last, added, .. }, rank) = (Head::of(key), key.rank());
     if last == Id::MAX {
         return Err(Refusal::text(
@@ -162,7 +164,7 @@ fn range(
     Ok(Answer::Array(entries))
 }
 
-/// `XDEL key id …`: how many were there.
+/// `XDEL key id …`: returns the number of entries deleted.
 fn xdel(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     if !require(key)? {
         return Ok(Answer::Integer(0));
@@ -175,7 +177,7 @@ fn xdel(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     Ok(Answer::count(deleted.len()))
 }
 
-/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: how many were removed.
+/// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count]`: returns the number of entries removed.
 fn xtrim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let (mut options, mut rest) = (trim::Options::default(), words);
     while !rest.is_empty() {
@@ -245,22 +247,22 @@ fn xsetid(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
 
 const NO_SUCH_KEY: Refusal = Refusal::text("ERR no such key");
 
-/// A name as it stands in an error: up to a zero byte.
+/// Formats a name for an error message, truncated at the first zero byte.
 fn shown(name: &[u8]) -> String {
     String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
 
-/// How many consumers all groups have.
+/// The total number of consumers in all groups.
 pub fn consumers(elements: &Elements) -> usize {
     state::consumers_among(elements)
 }
 
-/// How many entries there are.
+/// The number of entries.
 pub fn length(elements: &Elements) -> usize {
     elements.len(Kind::Entry)
 }
 
-/// An element of a stream as `gyre.replace` takes it: its place with its name, and its value.
+/// Encodes a stream element for `gyre.replace`: its element ID followed by its name, and its value.
 pub fn packed(element: &Element) -> (Vec<u8>, Vec<u8>) {
     let mut name = Vec::new();
     element.place.put(&mut name);
@@ -268,7 +270,7 @@ pub fn packed(element: &Element) -> (Vec<u8>, Vec<u8>) {
     (name, element.value().to_vec())
 }
 
-/// Puts what was [packed] into another key.
+/// Inserts a [packed] element into `key`.
 pub(crate) fn unpack(key: &mut Draft, name: &[u8], value: &[u8]) {
     let Some((place, name)) = name.split_at_checked(PLACE_BYTES) else { return };
     let is_of_stream = |place: &Place| matches!(place.kind, Kind::Stream | Kind::Entry);

@@ -1,4 +1,5 @@
-//! What was delivered and is not acknowledged: `XACK`, `XPENDING`, `XCLAIM`, `XAUTOCLAIM`.
+//! Commands on the pending entries list (entries delivered but not acknowledged): `XACK`, `XPENDING`,
+//! `XCLAIM`, `XAUTOCLAIM`.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,10 @@ use crate::limits::{check_pending, check_repetitions, check_stream_name, pending
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
-/// `XAUTOCLAIM` looks at so many for each that is wanted.
+/// `XAUTOCLAIM` examines up to this many pending entries for each one requested.
 const LOOKS: usize = 10;
 
-/// `XACK key group id …`: how many were pending.
+/// `XACK key group id …`: returns the number of entries that were pending.
 pub(super) fn xack(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let [group, ids @ ..] = words else { return Err(Refusal::SYNTAX) };
     require(key)?;
@@ -24,7 +25,7 @@ pub(super) fn xack(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> 
     Ok(Answer::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
-/// The group called `group` of the key called `name`.
+/// Looks up `group`. `name` is the key's name, for the error message.
 fn find(key: &Draft, name: &[u8], group: &[u8]) -> Result<Group, Refusal> {
     require(key)?;
     Group::find(key, group).ok_or_else(|| {
@@ -32,7 +33,8 @@ fn find(key: &Draft, name: &[u8], group: &[u8]) -> Result<Group, Refusal> {
     })
 }
 
-/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`, behind the key's name.
+/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. The first argument is the key's
+/// name.
 pub(super) fn xpending(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let (name, group, range) = match words {
         [name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (name, group, range),
@@ -68,7 +70,7 @@ pub(super) fn xpending(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refus
     Ok(Answer::Array(told.collect()))
 }
 
-/// How many are pending, the first and the last, and how many each consumer has.
+/// The summary form of `XPENDING`: the count, the lowest and highest ID, and the count per consumer.
 fn summary(key: &Draft, group: &Group) -> Answer {
     let (mut count, mut ends, mut shares) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
@@ -94,7 +96,7 @@ pub(super) fn number(number: u64) -> Answer {
     Answer::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-/// The consumer who asks. There is one then.
+/// Looks up or creates the requesting consumer, and updates its seen time.
 fn asking(key: &mut Draft, group: &Group, name: &[u8]) -> Consumer {
     let known = group.consumer(key, name);
     let mut consumer = known.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
@@ -103,14 +105,14 @@ fn asking(key: &mut Draft, group: &Group, name: &[u8]) -> Consumer {
     consumer
 }
 
-/// What `XCLAIM` does with each entry.
+/// The options that `XCLAIM` applies to each entry.
 struct Claim {
     least_idle_ms: u64,
     at_ms: u64,
     count: Option<u64>,
     is_forced: bool,
     is_brief: bool,
-    /// The group is to have got that far.
+    /// `LASTID`: the minimum for the group's last delivered ID.
     last: Id,
 }
 
@@ -125,7 +127,7 @@ impl Claim {
     fn parse_options(&mut self, key: &Draft, words: &[&[u8]]) -> Result<(), Refusal> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
         let number = |word, text| parse_integer(word).ok_or(Refusal::text(text));
-        // As in Redis a time that makes no sense is now.
+        // As in Redis, a negative or future time means now.
         let time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
         let mut rest = words;
         loop {
@@ -165,7 +167,7 @@ impl Claim {
         }
     }
 
-    /// Gives `pending` to `consumer`, if it has been idle for long enough. Answers the entry then.
+    /// Transfers `pending` to `consumer` and returns the entry, if it has been idle for long enough.
     fn take(&self, key: &mut Draft, mut pending: Pending, consumer: &mut Consumer) -> Option<Answer> {
         if pending.idle_ms(key) < self.least_idle_ms {
             return None;
@@ -186,7 +188,8 @@ impl Claim {
     }
 }
 
-/// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]`, behind the key's name.
+/// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
+/// [LASTID id]`. The first argument is the key's name.
 pub(super) fn xclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let [name, group, consumer, least_idle, rest @ ..] = words else { return Err(Refusal::SYNTAX) };
     let mut group = find(key, name, group)?;
@@ -225,8 +228,8 @@ pub(super) fn xclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal
     Ok(Answer::Array(claimed))
 }
 
-/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`, behind the key's name: where to go on, what was claimed, and
-/// what is no longer there.
+/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
+/// claimed entries, and the IDs of deleted entries. The first argument is the key's name.
 pub(super) fn xautoclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     const BAD_COUNT: Refusal = Refusal::text("ERR COUNT must be > 0");
     let [name, group, consumer, least_idle, start, options @ ..] = words else { return Err(Refusal::SYNTAX) };

@@ -1,4 +1,4 @@
-//! `XREAD` and `XREADGROUP`, on one of their streams.
+//! `XREAD` and `XREADGROUP`, executed on one stream at a time.
 
 use gyre_storage::{Element, Kind};
 
@@ -11,26 +11,27 @@ use crate::limits::{check_stream_name, pending_entries_max};
 use crate::words::{integer, is};
 use crate::{Answer, Draft, Refusal};
 
-/// A consumer that asks in vain is noted that often: asking writes nothing in between.
+/// Minimum interval between updates of a consumer's seen time by reads that return nothing, so that most
+/// polls write nothing.
 const SEEN_MS: u64 = 1_000;
 
-/// What `XREAD` and `XREADGROUP` say, without the command's name.
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading<'a> {
     /// The group and the consumer.
     pub group: Option<(&'a [u8], &'a [u8])>,
-    /// For how long to wait if there is nothing, in milliseconds; 0 is for ever. `None`: not at all.
+    /// How long to block if there are no entries, in milliseconds. 0 blocks forever; `None` does not block.
     pub block_ms: Option<u64>,
-    /// How many entries of each stream; 0 is all.
+    /// Maximum number of entries per stream; 0 means no limit.
     pub count: usize,
-    /// What is delivered counts as acknowledged.
+    /// `NOACK`: delivered entries count as acknowledged.
     pub is_acknowledged: bool,
-    /// Each key with the word that says from where on.
+    /// Each key with its start ID argument.
     pub streams: Vec<(&'a [u8], &'a [u8])>,
 }
 
 impl<'a> Reading<'a> {
-    /// Reads the words behind `XREADGROUP`, if it `is_of_group`, or `XREAD`.
+    /// Parses the arguments of `XREADGROUP` if `is_of_group`, and otherwise of `XREAD`.
     pub fn parse(words: &[&'a [u8]], is_of_group: bool) -> Result<Reading<'a>, Refusal> {
         let mut reading =
             Reading { group: None, block_ms: None, count: 0, is_acknowledged: false, streams: Vec::new() };
@@ -90,12 +91,12 @@ fn time_out(word: &[u8]) -> Result<u64, Refusal> {
     u64::try_from(ms).map_err(|_| Refusal::text("ERR timeout is negative"))
 }
 
-/// From where on a stream is read.
+/// The ID after which a stream is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Start(Id);
 
 impl Start {
-    /// What `word` means to `XREAD`: behind that ID, or, with `$`, behind the last entry that there is now.
+    /// Parses the start argument of `XREAD`: an ID, or `$` for the stream's current last ID.
     pub fn parse(key: &Draft, word: &[u8]) -> Result<Start, Refusal> {
         require(key)?;
         match word {
@@ -107,13 +108,13 @@ impl Start {
         }
     }
 
-    /// As `XREAD` takes it.
+    /// Formats the ID as an argument for `XREAD`.
     pub fn text(self) -> Vec<u8> {
         self.0.text()
     }
 }
 
-/// `XREAD` of one stream: `start count`. Nil if there is nothing.
+/// `XREAD` on one stream, with the arguments `start count`. Returns nil if there are no entries.
 pub(super) fn xread(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[start, count] = words else { return Err(Refusal::SYNTAX) };
     let (Start(start), count) = (Start::parse(key, start)?, most(count)?);
@@ -121,12 +122,12 @@ pub(super) fn xread(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal>
     Ok(some(entries.map(told).collect()))
 }
 
-/// Whether `XREADGROUP` may read `key`, called `name`, in the place of `start`.
+/// Checks that `XREADGROUP` can read `key`, named `name`, with this `group` and `start` argument.
 pub fn check(key: &Draft, name: &[u8], group: &[u8], start: &[u8]) -> Result<(), Refusal> {
     look_up(key, name, group, start).map(drop)
 }
 
-/// The group, and behind which ID its consumer's history is wanted, if it is.
+/// Returns the group and, if `start` requests the consumer's history, the ID after which it begins.
 fn look_up(key: &Draft, name: &[u8], group: &[u8], start: &[u8]) -> Result<(Group, Option<Id>), Refusal> {
     require(key)?;
     let found = Group::find(key, group).ok_or_else(|| {
@@ -146,7 +147,8 @@ fn look_up(key: &Draft, name: &[u8], group: &[u8], start: &[u8]) -> Result<(Grou
     }
 }
 
-/// `XREADGROUP` of one stream: `key group consumer count noack|ack start`. Nil if there is nothing new.
+/// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. Returns nil if
+/// there are no new entries.
 pub(super) fn xreadgroup(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     let &[name, group, consumer, count, acknowledged, start] = words else { return Err(Refusal::SYNTAX) };
     let (mut group, start) = look_up(key, name, group, start)?;
@@ -161,7 +163,7 @@ pub(super) fn xreadgroup(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Ref
             if !is(acknowledged, "noack") && !delivered.is_empty() {
                 consumer.active_ms = Some(now);
                 for (id, _) in &delivered {
-                    // Somebody may have it since the group was set back.
+                    // If the group was rewound, the entry may still be pending for a consumer.
                     group.acknowledge(key, *id);
                     group.delivered(key, *id, &consumer.name).write(key);
                 }
@@ -176,7 +178,7 @@ pub(super) fn xreadgroup(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Ref
     Ok(answer)
 }
 
-/// Takes up to `count` entries that are new to the group.
+/// Returns up to `count` entries that are new to the group, and advances the group past them.
 fn deliver(key: &mut Draft, group: &mut Group, count: usize) -> Vec<(Id, Answer)> {
     let marks = group.marks(key);
     let mark_of =
@@ -203,14 +205,14 @@ fn deliver(key: &mut Draft, group: &mut Group, count: usize) -> Vec<(Id, Answer)
     } else if passed_over > 0 {
         group.write(key);
     } else if is_behind {
-        // Or all would be looked through again.
+        // Advance the per-rank cursors, or the next read would scan the same entries again.
         group.pass(key, &marks, group.last, false);
         group.write(key);
     }
     delivered
 }
 
-/// What the consumer has not acknowledged behind `start`. It counts as delivered once more.
+/// The consumer's pending entries after `start`. Each counts as delivered again.
 fn history(key: &mut Draft, group: &Group, consumer: &[u8], start: Id, count: usize) -> Vec<Answer> {
     let Some(start) = start.next() else { return Vec::new() };
     let own = group.all_pending(key, start).filter(|pending| pending.consumer == consumer);

@@ -1,16 +1,17 @@
-//! What a stream has beside its entries, as elements of [`Kind::Stream`].
+//! A stream's metadata, stored as elements of [`Kind::Stream`].
 //!
-//! | place, from the highest bit on | what is there | value |
+//! | element ID, from the highest bit (widths in bits) | contents; element name | value |
 //! |---|---|---|
-//! | 0, rank 4 | the *head* of the leaders of this rank: how far they have got | last ID, greatest ID deleted, how many added |
-//! | 1, rank 4 | the [gaps](super::gaps) of this rank | actor, pairs of IDs |
-//! | group 42, 0, 15 | a group; its name | see [`Group`] |
-//! | group 42, 1 in 2 bits, hash 80, 15 | a consumer; its name | when it was seen, when it was active |
-//! | group 42, 2 in 2 bits, time 44, number 36, rank 4 | an entry that was delivered and is not acknowledged | when, how often, to whom |
-//! | group 42, 3 in 2 bits, hash 80, rank 4 | the same, if the ID does not fit; the ID | the same |
+//! | 0, rank 4 | the *head* of this primary rank: its progress | last ID, highest deleted ID, entries added |
+//! | 1, rank 4 | the [gaps](super::gaps) of this primary rank | actor, pairs of IDs |
+//! | group 42, 0, 15 | a consumer group; its name | see [`Group`] |
+//! | group 42, 1 in 2 bits, hash 80, 15 | a consumer; its name | seen time, active time |
+//! | group 42, 2 in 2 bits, time 44, sequence 36, rank 4 | a pending entry | delivery time, delivery count, consumer |
+//! | group 42, 3 in 2 bits, hash 80, rank 4 | a pending entry whose ID does not fit; the ID | as above |
 //!
-//! A group is numbered by the hash of its name, so both sides of a partition find the same. The rank is that of the leader who has delivered it
-//! first: [`Place::rank`] says why. Only clients make up IDs that do not fit: beyond the year 2527, or a number above 2^36.
+//! A group's number is the hash of its name, so both sides of a partition derive the same one. A pending
+//! entry has the rank of the primary that first delivered it; [`Place::rank`] explains why. Only
+//! client-supplied IDs can fail to fit: those beyond the year 2527, or with a sequence number above 2^36.
 
 use gyre_storage::{Element, Elements, Kind, NOBODY, Place, varint};
 
@@ -49,7 +50,7 @@ pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
     varint::put(out, sequence);
 }
 
-/// Takes numbers off a value. Where there are none they are 0.
+/// Reads varints from an element's value. Missing numbers read as 0.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl Reader<'_> {
@@ -65,14 +66,14 @@ impl Reader<'_> {
     }
 }
 
-/// How far leaders of one rank have got; or all of them together.
+/// The progress of the primaries of one rank, or the aggregate over all ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
-    /// The ID of the last entry they have added.
+    /// The ID of the last entry added.
     pub(super) last: Id,
-    /// The greatest ID that was deleted by its name.
+    /// The highest ID deleted explicitly, as opposed to trimmed.
     pub(super) deleted: Id,
-    /// How many entries they have added.
+    /// The number of entries added.
     pub(super) added: u64,
 }
 
@@ -81,7 +82,7 @@ impl Head {
         place(0, 0, 0, rank)
     }
 
-    /// Those of all ranks.
+    /// The heads of all ranks.
     pub(super) fn all(key: &Draft) -> impl Iterator<Item = (u8, Head)> + Clone {
         let end = Head::place(NOBODY);
         let heads = key.iter(KIND, 0).take_while(move |element| element.place <= end);
@@ -92,7 +93,7 @@ impl Head {
         })
     }
 
-    /// What they come to.
+    /// The aggregate of all heads.
     pub(super) fn of(key: &Draft) -> Head {
         Head::all(key).fold(Head::default(), |all, (_, head)| Head {
             last: all.last.max(head.last),
@@ -101,7 +102,7 @@ impl Head {
         })
     }
 
-    /// Changes the head of the leader of this rank, which there is then.
+    /// Updates the head of `rank`, creating it if necessary.
     pub(super) fn change(key: &mut Draft, rank: u8, change: impl FnOnce(&mut Head)) {
         let mut head = Head::all(key).find(|(known, _)| *known == rank).unwrap_or_default().1;
         change(&mut head);
@@ -118,26 +119,26 @@ impl Head {
 pub(super) struct Group {
     pub(super) name: Vec<u8>,
     number: u128,
-    /// Up to here a client has said that nothing is to be delivered.
+    /// The start ID that a client has set. No entry up to it is delivered.
     pub(super) start: Id,
     /// The last ID delivered.
     pub(super) last: Id,
-    /// How many entries there were up to then, if that is known.
+    /// The number of entries added up to `last` (`entries-read`), if known.
     pub(super) read: Option<u64>,
-    /// How far each rank's head had got when it was looked through. If that has got on meanwhile, some of its entries may be new though they are
-    /// before `last`: the other side of a partition has added them.
+    /// Each rank's last ID when the group last scanned it. If a head has advanced since, entries before
+    /// `last` may still be new, because the other side of a partition added them.
     seen: Vec<(u8, Id)>,
-    /// The entries in [gaps](super::gaps) that were delivered.
+    /// The entries in [gaps](super::gaps) that have been delivered.
     pub(super) late: Vec<Id>,
 }
 
 impl Group {
     fn number(name: &[u8]) -> u128 {
-        // 0 is for heads.
+        // Number 0 is reserved for the heads.
         hash(name, 42).max(1)
     }
 
-    /// The group called `name`, to be begun behind `start`.
+    /// A new group named `name`. Set its start with [`Group::begin_at`].
     pub(super) fn new(name: &[u8]) -> Group {
         let number = Group::number(name);
         Group {
@@ -169,10 +170,10 @@ impl Group {
         element.filter(|element| element.name() == name).map(Group::of)
     }
 
-    /// All, by name.
+    /// All groups, sorted by name.
     pub(super) fn all(key: &Draft) -> Vec<Group> {
         let (mut groups, mut number) = (Vec::new(), 1);
-        // Behind the greatest number places would begin anew.
+        // Past the highest group number, element IDs would wrap around.
         while number <= u128::MAX >> GROUP_SHIFT
             && let Some(element) = key.iter(KIND, key.rank_of(place(number, 0, 0, 0))).next()
         {
@@ -200,7 +201,7 @@ impl Group {
         key.put_at(place(self.number, 0, 0, NOBODY), &self.name, &value);
     }
 
-    /// Removes it with all that belongs to it.
+    /// Removes the group with its consumers and pending entries.
     pub(super) fn remove(&self, key: &mut Draft) {
         let elements = key.iter(KIND, key.rank_of(place(self.number, 0, 0, 0)));
         let own =
@@ -209,19 +210,19 @@ impl Group {
         key.remove_all(own);
     }
 
-    /// Nothing up to `start` is to be delivered, and all behind it.
+    /// Positions the group so that exactly the entries after `start` are delivered.
     pub(super) fn begin_at(&mut self, key: &Draft, start: Id) {
         (self.start, self.last) = (start, start);
         self.late.clear();
         self.see(key);
     }
 
-    /// All heads are known as they are.
+    /// Records the current last ID of every rank as scanned.
     fn see(&mut self, key: &Draft) {
         self.seen = Head::all(key).map(|(rank, head)| (rank, head.last)).collect();
     }
 
-    /// Behind which ID the entries of each rank are new.
+    /// For each rank, the ID after which its entries are new to the group.
     pub(super) fn marks(&self, key: &Draft) -> Vec<(u8, Id)> {
         let mark = |(rank, head): (u8, Head)| {
             let seen = self.seen.iter().find(|(known, _)| *known == rank).map_or(Id::ZERO, |(_, seen)| *seen);
@@ -231,10 +232,11 @@ impl Group {
         Head::all(key).map(mark).collect()
     }
 
-    /// What is new by these `marks` was delivered up to `end`; and there `is_more` behind it.
+    /// Records that the entries that were new by `marks` have been delivered up to `end`. `is_more` says
+    /// whether others may follow.
     pub(super) fn pass(&mut self, key: &Draft, marks: &[(u8, Id)], end: Id, is_more: bool) {
         if is_more && end < self.last {
-            // More came late than is wanted now.
+            // More entries arrived late than this read requested.
             let late = marks.iter().filter(|(_, mark)| *mark < self.last);
             let late: Vec<(u8, Id)> = late.map(|(rank, mark)| (*rank, end.max(*mark))).collect();
             self.seen.retain(|(rank, _)| late.iter().all(|(known, _)| known != rank));
@@ -250,9 +252,9 @@ impl Group {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Consumer {
     pub(super) name: Vec<u8>,
-    /// When it has last asked for something, as a Unix time in milliseconds.
+    /// The time of its last request, as a Unix time in milliseconds.
     pub(super) seen_ms: u64,
-    /// When it has last got something.
+    /// When it last received an entry.
     pub(super) active_ms: Option<u64>,
 }
 
@@ -265,7 +267,7 @@ impl Group {
         key.at(self.consumer_place(name)).map(Consumer::of)
     }
 
-    /// All, by name.
+    /// All consumers, sorted by name.
     pub(super) fn consumers(&self, key: &Draft) -> Vec<Consumer> {
         let (first, end) = (place(self.number, CONSUMERS, 0, 0), place(self.number, PENDING, 0, 0));
         let elements = key.iter(KIND, key.rank_of(first)).take_while(|element| element.place < end);
@@ -297,14 +299,14 @@ impl Consumer {
     }
 }
 
-/// An entry that was delivered and is not acknowledged.
+/// A pending entry: delivered but not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
     pub(super) id: Id,
     place: Place,
-    /// When it was delivered last, as a Unix time in milliseconds.
+    /// The last delivery time, as a Unix time in milliseconds.
     pub(super) at_ms: u64,
-    /// How often.
+    /// The number of deliveries.
     pub(super) count: u64,
     pub(super) consumer: Vec<u8>,
 }
@@ -324,7 +326,7 @@ impl Pending {
         Pending { id, place: element.place, at_ms, count, consumer: from.0.to_vec() }
     }
 
-    /// For how long it has been with its consumer.
+    /// Milliseconds since the last delivery.
     pub(super) fn idle_ms(&self, key: &Draft) -> u64 {
         key.now().0.saturating_sub(self.at_ms)
     }
@@ -341,7 +343,7 @@ impl Pending {
 }
 
 impl Group {
-    /// Where the entry `id` is if it is pending and a leader of this rank has delivered it.
+    /// The element ID of the pending entry `id`, if a primary of `rank` delivered it.
     fn pending_place(&self, id: Id, rank: u8) -> Place {
         let (ms, sequence) = id.parts();
         if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
@@ -351,7 +353,7 @@ impl Group {
         place(self.number, PENDING_ODD, hash(&id.0.to_be_bytes(), 80), rank)
     }
 
-    /// It is delivered to this consumer now, for the first time.
+    /// Creates the pending entry for the first delivery of `id`, to `consumer`, at the current time.
     pub(super) fn delivered(&self, key: &Draft, id: Id, consumer: &[u8]) -> Pending {
         let place = self.pending_place(id, key.rank());
         Pending { id, place, at_ms: key.now().0, count: 1, consumer: consumer.to_vec() }
@@ -363,7 +365,7 @@ impl Group {
         found.filter(|element| element.place.at >> RANK_BITS == first.at >> RANK_BITS).map(Pending::of)
     }
 
-    /// It is pending no more. Answers whether it was.
+    /// Removes `id` from the pending entries. Returns whether it was pending.
     pub(super) fn acknowledge(&self, key: &mut Draft, id: Id) -> bool {
         let mut was_there = false;
         // Both sides of a partition may have delivered it.
@@ -373,7 +375,7 @@ impl Group {
         was_there
     }
 
-    /// All that is pending, by ID, from `start` on.
+    /// The pending entries from `start` on, in ID order.
     pub(super) fn all_pending<'a>(
         &self,
         key: &'a Draft,
@@ -405,7 +407,7 @@ impl Group {
     }
 }
 
-/// How many consumers there are.
+/// The total number of consumers in all groups.
 pub(super) fn consumers_among(elements: &Elements) -> usize {
     let is_consumer = |element: &&Element| {
         let at = element.place.at;
@@ -414,7 +416,7 @@ pub(super) fn consumers_among(elements: &Elements) -> usize {
     elements.iter(KIND, 0).filter(is_consumer).count()
 }
 
-/// Refuses what is no stream. Answers whether there is one.
+/// Returns whether the stream exists. Fails if the key has another type.
 pub(super) fn require(key: &Draft) -> Result<bool, Refusal> {
     key.require(KIND)?;
     Ok(key.len(KIND) > 0)

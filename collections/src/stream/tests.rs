@@ -1,4 +1,5 @@
-//! Streams answer as Redis does, two sides of a partition lose nothing, and a stream that runs for long stays as large as what is in it.
+//! Tests that streams reply as in Redis, lose nothing across a partition, and stay proportional in size to
+//! their contents over time.
 
 use std::collections::BTreeSet;
 
@@ -77,7 +78,7 @@ fn ids_that_fit_nowhere_are_pending_in_their_order() {
     );
 }
 
-/// The stream as one side has it, with who leads it there.
+/// The stream on one side of a partition, with that side's primary.
 struct Side {
     elements: Elements,
     rank: usize,
@@ -89,7 +90,8 @@ impl Side {
         Side { elements: Elements::default(), rank, name: 7 }
     }
 
-    /// Runs a command at time `clock`, and stores what it has changed. Answers that, and the bytes of the patch.
+    /// Runs a command at time `clock` and applies its changes. Returns the reply and the encoded element
+    /// patch.
     fn run(&mut self, clock: u64, line: &str) -> (Answer, Vec<u8>) {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let around =
@@ -132,7 +134,7 @@ fn ids(answer: &Answer) -> Vec<Vec<u8>> {
 }
 
 proptest! {
-    /// Two nodes lead a stream by turns, or both at once while they do not hear each other.
+    /// Two nodes act as the stream's primary, alternately or, during a partition, concurrently.
     #[test]
     fn each_entry_reaches_the_group_and_none_is_lost(
         steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), chosen in any::<bool>()
@@ -143,11 +145,11 @@ proptest! {
         sides[1].merge(&created);
         let (mut added, mut deleted, mut delivered, mut acknowledged) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        // Each command has a time of its own.
+        // Each command has a distinct timestamp.
         for (clock, (side, step)) in (2u64..).step_by(32).zip(steps) {
             match step {
                 0..4 => {
-                    // Clients on both sides may say which IDs they want.
+                    // Clients on both sides may supply explicit IDs.
                     for clock in clock..clock + 5 {
                         let id = if chosen { format!("{clock}-1") } else { "*".to_owned() };
                         let added_now = sides[side].run(clock, &format!("xadd {id} a b")).0;
@@ -190,7 +192,7 @@ proptest! {
         let text = |id: &Vec<u8>| String::from_utf8(id.clone()).unwrap();
         let lost: Vec<String> = added.difference(&delivered).map(text).collect();
         prop_assert!(lost.is_empty(), "{lost:?} never came");
-        // What was delivered and not acknowledged can be claimed.
+        // Every delivered and unacknowledged entry can be claimed.
         let pending: BTreeSet<Vec<u8>> = ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
         let open = delivered.difference(&acknowledged);
         let lost: Vec<String> = open.filter(|id| !pending.contains(*id)).map(text).collect();
@@ -219,7 +221,7 @@ proptest! {
         prop_assert_eq!(sorted(added.iter()), added);
     }
 
-    /// Whoever hears of all changes has the same, in whatever order.
+    /// Replicas that receive all changes converge, in any order of delivery.
     #[test]
     fn the_order_of_rows_does_not_matter(steps in prop::collection::vec((0usize..2, 0u8..6), 0..200)) {
         let (mut sides, mut log) = ([Side::new(0), Side::new(1)], Vec::new());
@@ -281,7 +283,7 @@ fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     ids
 }
 
-/// Every ten minutes of a year an entry comes, is read, acknowledged and removed, in each of the ways there are.
+/// Every ten minutes for a year, an entry is added, read, acknowledged and removed, by each removal method.
 #[test]
 fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
     const STEPS: u64 = 365 * 24 * 6;
@@ -297,7 +299,7 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
         for clock in (1..=STEPS).map(|step| step * 1_200_000) {
             side.run(clock, add);
             for id in ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
-                // The first is never done with.
+                // The first entry stays pending forever.
                 if has_stuck && clock == 1_200_000 {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Removing the oldest entries: `XTRIM`, and `XADD` with `MAXLEN` or `MINID`.
+//! Trimming of the oldest entries: `XTRIM`, and `XADD` with `MAXLEN` or `MINID`.
 
 use gyre_storage::{Kind, Place};
 
@@ -7,17 +7,17 @@ use super::state::Head;
 use crate::words::integer;
 use crate::{Draft, Refusal};
 
-/// With `~` so many entries go at once, as in Redis by its defaults.
+/// With `~`, entries are removed in multiples of this: the default size of a stream node in Redis.
 const NODE: usize = 100;
-/// And so many at most, unless `LIMIT` says otherwise.
+/// With `~`, the default `LIMIT` on the entries removed.
 const MOST: usize = 100 * NODE;
 
-/// What stays.
+/// The entries to keep.
 #[derive(Clone, Copy, Debug)]
 enum Stays {
-    /// The last so many.
+    /// `MAXLEN`: this many of the newest entries.
     Last(usize),
-    /// This entry, and all behind it.
+    /// `MINID`: the entries from this ID on.
     From(Id),
 }
 
@@ -25,11 +25,11 @@ enum Stays {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trim {
     stays: Stays,
-    /// With `~`: how many may go.
+    /// With `~`: the maximum number of entries to remove.
     most: Option<usize>,
 }
 
-/// What a command says about it.
+/// The trim options of a command, during parsing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Options {
     stays: Option<Stays>,
@@ -38,7 +38,8 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Takes an option that `words` begin with, and answers what follows. `None` if they begin with something else.
+    /// Parses one trim option at the start of `words` and returns the remaining arguments; `None` if there is
+    /// no such option.
     pub(super) fn take<'w, 'a>(&mut self, words: &'w [&'a [u8]]) -> Result<Option<&'w [&'a [u8]]>, Refusal> {
         let [name, rest @ ..] = words else { return Ok(None) };
         if rest.is_empty() {
@@ -76,7 +77,7 @@ impl Options {
         Ok(Some(rest))
     }
 
-    /// All options were taken. `XTRIM` must say what stays.
+    /// Validates the parsed options. `must_trim` is set for `XTRIM`, which requires a strategy.
     pub(super) fn finish(self, must_trim: bool) -> Result<Option<Trim>, Refusal> {
         if self.stays.is_none() && self.limit.is_some_and(|limit| limit > 0) {
             return Err(Refusal::text(
@@ -99,7 +100,7 @@ impl Options {
 }
 
 impl Trim {
-    /// Removes what does not stay of a stream to which so many entries were `added`. Answers how many entries that were.
+    /// Trims the stream, which has had `added` entries in total. Returns the number removed.
     pub(super) fn run(self, key: &mut Draft, added: u64) -> usize {
         let length = key.len(Kind::Entry);
         let surplus = match self.stays {
@@ -119,13 +120,13 @@ impl Trim {
     }
 }
 
-/// How many entries the first of Redis's nodes has: it has lost what was removed before.
+/// The size that the first stream node would have in Redis, after earlier removals.
 fn first_node(added: u64, length: usize) -> usize {
     let removed = added.saturating_sub(length as u64) % NODE as u64;
     NODE - usize::try_from(removed).unwrap_or(0)
 }
 
-/// How many entries Redis would remove of `surplus`: it keeps them in nodes, and removes whole ones.
+/// How many of `surplus` entries Redis would remove, given that it removes only whole nodes.
 fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
     let first = first_node(added, length);
     match surplus.checked_sub(first) {
@@ -135,7 +136,7 @@ fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
     }
 }
 
-/// How many nodes Redis would have.
+/// The number of stream nodes that Redis would have.
 pub(super) fn nodes(key: &Draft) -> usize {
     let length = key.len(Kind::Entry);
     if length == 0 {

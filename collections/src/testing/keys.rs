@@ -1,4 +1,4 @@
-//! Keys in memory. Each command is accepted at once.
+//! An in-memory keyspace for tests. Every command commits immediately.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    /// What a command would see of `key`.
+    /// The view of `key` that a command would get.
     pub(crate) fn draft(&self, key: &[u8]) -> Draft {
         self.draft_with(self.elements(key))
     }

@@ -1,4 +1,4 @@
-//! What tests share: they write commands and answers as text.
+//! Test helpers for writing commands and replies as text.
 
 mod keys;
 
@@ -7,13 +7,13 @@ use crate::{Answer, Draft, Refusal, find};
 pub(crate) use keys::Keys;
 
 impl Keys {
-    /// The answer to `name argument …`.
+    /// Runs `name argument …` and returns the reply as text.
     pub(crate) fn ask(&mut self, line: &str) -> String {
         let words = words(line);
         show(self.run(words[0], &words[1..]))
     }
 
-    /// Runs commands, which are written as `name argument … = answer`, one on each line.
+    /// Runs one command per line, written as `name argument … = reply`, and checks each reply.
     pub(crate) fn check(&mut self, lines: &str) {
         for line in lines.trim().lines() {
             let (command, expected) = line.split_once(" = ").unwrap();
@@ -22,25 +22,25 @@ impl Keys {
     }
 }
 
-/// A key that is not there.
+/// The view of a key that does not exist.
 pub(crate) fn draft(random: u32) -> Draft {
     let mut keys = Keys::default();
     keys.clock = random.into();
     keys.draft(b"")
 }
 
-/// Runs `name argument …`, without the key.
+/// Runs `name argument …` on `key`. The line omits the key's name.
 pub(crate) fn run(key: &mut Draft, line: &str) -> Result<Answer, Refusal> {
     let words = words(line);
     (find(words[0]).unwrap().run)(key, &words[1..])
 }
 
-/// Words as they are typed; `''` is an empty one.
+/// Splits a line into arguments; `''` is an empty argument.
 pub(crate) fn words(line: &str) -> Vec<&[u8]> {
     line.split_whitespace().map(|word| word.trim_matches('\'').as_bytes()).collect()
 }
 
-/// An answer as text. What has no order is sorted.
+/// Formats a reply as text. Sets and maps are sorted.
 pub(crate) fn show(result: Result<Answer, Refusal>) -> String {
     let texts = |items: Vec<Answer>| items.into_iter().map(|item| show(Ok(item))).collect::<Vec<String>>();
     let pairs = |items| texts(items).chunks(2).map(|pair| pair.join(": ")).collect::<Vec<String>>();
