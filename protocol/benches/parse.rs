@@ -1,4 +1,4 @@
-//! What a request and a reply cost: ours and redis-protocol's.
+//! Benchmarks request parsing and reply writing against the redis-protocol crate.
 
 use std::hint::black_box;
 

@@ -1,10 +1,10 @@
-//! Floating point numbers as text, as Redis 7.2 writes them.
+//! Formats floating-point numbers as Redis 7.2 does.
 
-/// Whole numbers up to here are written as integers (`double2ll`: `LLONG_MAX / 2`).
+/// Whole numbers up to this magnitude are formatted as integers (`double2ll`: `LLONG_MAX / 2`).
 const INTEGERS_MAX: f64 = 4_611_686_018_427_387_904.0;
 
-/// `value` as `d2string` writes it: an integer where it is one, otherwise the fewest digits that read back as the
-/// same number, laid out as `fpconv_dtoa` does.
+/// Formats `value` like Redis's `d2string`: as an integer if it is one, and otherwise with the fewest digits
+/// that round-trip, in the layout of `fpconv_dtoa`.
 pub fn format(value: f64) -> String {
     if value.is_nan() {
         return "nan".to_owned();
@@ -26,7 +26,7 @@ pub fn format(value: f64) -> String {
     format!("{sign}{}", layout(&digits, exponent.parse().unwrap_or(0)))
 }
 
-/// Places the point into `digits`, of which the first stands for 10^`exponent`.
+/// Places the decimal point in `digits`, whose first digit has the weight 10^`exponent`.
 fn layout(digits: &str, exponent: i32) -> String {
     let count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
     // The number is digits · 10^shift.

@@ -1,27 +1,29 @@
-//! What a client can do wrong on the wire, in Redis's words.
+//! Client protocol errors, with the same messages as Redis.
 
 use thiserror::Error;
 
-/// The request cannot be understood and neither can anything after it: answer [`ProtocolError::to_string`] as an
-/// error reply, unless it is [`ProtocolError::Http`], then close the connection.
+/// A request is unparsable, and so is everything after it.
+///
+/// Send [`ProtocolError::to_string`] as an error reply, except for [`ProtocolError::Http`], and then close
+/// the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProtocolError {
-    /// `*` is followed by something that is no count, or by one above [`crate::Limits::arguments_max`].
+    /// The count after `*` is invalid or exceeds [`crate::Limits::arguments_max`].
     #[error("ERR Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
-    /// `$` is followed by something that is no length, or by one above [`crate::Limits::bulk_bytes_max`].
+    /// The length after `$` is invalid or exceeds [`crate::Limits::bulk_bytes_max`].
     #[error("ERR Protocol error: invalid bulk length")]
     InvalidBulkLength,
     /// An argument does not begin with `$`. A line break is shown as a space.
     #[error("ERR Protocol error: expected '$', got '{}'", printable(*.got))]
     ExpectedDollar {
-        /// The byte in its place.
+        /// The byte found instead.
         got: u8,
     },
-    /// The line after `*` does not end.
+    /// The line after `*` is too long.
     #[error("ERR Protocol error: too big mbulk count string")]
     MultibulkCountTooLong,
-    /// The line after `$` does not end.
+    /// The line after `$` is too long.
     #[error("ERR Protocol error: too big bulk count string")]
     BulkCountTooLong,
     /// An inline command is longer than [`crate::Limits::inline_bytes_max`].
@@ -36,11 +38,11 @@ pub enum ProtocolError {
     /// A longer argument than a client may send before it has authenticated.
     #[error("ERR Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// All arguments together pass [`crate::Limits::request_bytes_max`]. Redis closes such a connection without a
-    /// word (`client-query-buffer-limit`).
+    /// The whole request exceeds [`crate::Limits::request_bytes_max`]. Redis closes such a connection without
+    /// a reply (`client-query-buffer-limit`).
     #[error("ERR Protocol error: too big request")]
     RequestTooBig,
-    /// A web browser is sending, maybe on behalf of a page that is up to no good. It gets no answer.
+    /// The input is HTTP, possibly a cross-protocol attack from a web page. It gets no reply.
     #[error("this is no HTTP port")]
     Http,
 }

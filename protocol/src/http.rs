@@ -1,17 +1,19 @@
-//! HTTP among the inline commands: what a web browser sends to whatever listens on the port that a page names.
+//! Detects HTTP among inline commands, to prevent cross-protocol scripting attacks from web browsers.
 //!
-//! A page may send any body to any address, this machine's included, and the lines of a body read like commands. So
-//! the connection must end before its first one, at the request line or at the headers before the body.
+//! A web page can send any body to any address, including localhost, and the body's lines would parse as
+//! commands. The connection must therefore be closed before the body, at the request line or the headers.
 
 use crate::request::Args;
 
-/// Whether `name` is a word that Redis takes for HTTP, wherever it stands as the name of a command.
+/// Whether `name` is a command name that Redis treats as a sign of HTTP.
 pub fn is_http_word(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
 }
 
-/// Whether the line `args` belongs to an HTTP request: a word of [`is_http_word`], or a request line of any method
-/// (RFC 9112, section 3). Redis runs the latter if the method is a command of its own, as a page may choose it to be.
+/// Whether the inline command `args` is part of an HTTP request: it starts with a name matched by
+/// [`is_http_word`], or is a request line with any method (RFC 9112, section 3).
+///
+/// Redis executes such a request line if its method is a command name, which a web page can arrange.
 pub(crate) fn is_http_line(args: Args<'_>) -> bool {
     is_http_word(args.arg(0)) || (args.len() == 3 && args.arg(2).starts_with(b"HTTP/"))
 }

@@ -2,11 +2,12 @@
 
 use crate::request::Span;
 
-/// Splits `line` into arguments, unquoted into `bytes`, with one span each. `None` when quotes do not balance.
+/// Splits `line` into arguments, appending their unquoted bytes to `bytes` and one span each to `spans`.
+/// Returns `None` if the quotes are unbalanced.
 ///
-/// `"…"` knows `\n \r \t \b \a \xHH` and `\` before any other character; `'…'` knows only `\'`. A closing quote
-/// must be followed by a space or the end. Outside quotes a quote opens one even in mid-word. The NUL byte ends the
-/// line, since Redis works on C strings.
+/// `"…"` supports the escapes `\n \r \t \b \a \xHH`, and `\` before any other character. `'…'` supports only
+/// `\'`. A quote may open in the middle of an argument, but a closing quote must be followed by a space or
+/// the end of the line. A NUL byte ends the line, because Redis uses C strings.
 pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let line = line.split(|byte| *byte == 0).next().unwrap_or_default();
     let mut rest = line;
@@ -22,7 +23,7 @@ pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> 
     }
 }
 
-/// Appends the first word of `rest` to `bytes` and answers what follows it.
+/// Appends the first argument of `rest` to `bytes`, and returns the remaining input.
 fn word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     while let Some((first, after)) = rest.split_first() {
         match first {
@@ -36,7 +37,7 @@ fn word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     Some(rest)
 }
 
-/// The text after the opening `"`; answers what follows the closing one.
+/// Unquotes the text after an opening `"`, and returns the input after the closing one.
 fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match rest {
@@ -58,7 +59,7 @@ fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
     }
 }
 
-/// The text after the opening `'`; answers what follows the closing one.
+/// Unquotes the text after an opening `'`, and returns the input after the closing one.
 fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match rest {
@@ -76,7 +77,7 @@ fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
     }
 }
 
-/// What follows a closing quote must be a space or nothing.
+/// Checks that a closing quote is followed by a space or the end of the line.
 fn closed(rest: &[u8]) -> Option<&[u8]> {
     rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
 }

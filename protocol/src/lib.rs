@@ -1,6 +1,7 @@
-//! RESP2 and RESP3 for Gyre: bytes to requests, replies to bytes.
+//! RESP2 and RESP3 for Gyre: request parsing and reply encoding.
 //!
-//! Pure functions and small state machines: no socket, no clock, no runtime, no knowledge of nodes or disks.
+//! The crate consists of pure functions and small state machines. It uses no sockets, clocks or runtime, and
+//! knows nothing of nodes or disks.
 
 mod budget;
 pub mod double;

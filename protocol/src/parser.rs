@@ -1,44 +1,44 @@
-//! Bytes to requests: RESP arrays of bulk strings, and inline commands.
+//! An incremental, zero-copy request parser for RESP arrays of bulk strings and for inline commands.
 //!
 //! ```text
 //! request = "*" count CRLF { "$" length CRLF bytes CRLF }      array of bulk strings
 //!         | line LF                                            inline command
 //! ```
 //!
-//! The parser remembers how far it came, so a request that arrives in a thousand pieces is scanned once. It looks at
-//! counts and lengths only: arguments stay in the read buffer. As in Redis, the CRLF after an argument is skipped,
-//! not looked at.
+//! The parser resumes where it stopped, so a request that arrives in many pieces is scanned only once. It
+//! reads only counts and lengths, and the arguments stay in the read buffer. As in Redis, the CRLF after an
+//! argument is skipped without validation.
 //!
-//! The result depends on the bytes alone, never on how they were cut into reads.
+//! The result depends only on the bytes, never on how they were split into reads.
 
 use crate::error::ProtocolError;
 use crate::http::is_http_line;
 use crate::inline;
 use crate::request::{Args, Span};
 
-/// Spans a parser keeps between requests; what a larger request needed beyond them is given back.
+/// Span capacity retained between requests. Any excess from a larger request is freed.
 const SPANS_KEPT: usize = 1024;
 
-/// Bytes of unquoted inline arguments a parser keeps between requests.
+/// Capacity for unquoted inline arguments that is retained between requests, in bytes.
 const INLINE_BYTES_KEPT: usize = 4096;
 
-/// What one request may take. Everything above is refused at the moment its size is announced.
+/// Size limits for one request. A request is rejected as soon as it announces a size above a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest argument (Redis: `proto-max-bulk-len`).
+    /// Maximum size of an argument (Redis: `proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
-    /// Most arguments of a request, its name included.
+    /// Maximum number of arguments, including the command name.
     pub arguments_max: usize,
-    /// Longest inline command, and longest line that holds a count or a length.
+    /// Maximum size of an inline command, and of a count or length line.
     pub inline_bytes_max: usize,
-    /// Longest request with all its arguments (Redis: `client-query-buffer-limit`); at most `u32::MAX`.
+    /// Maximum size of a whole request (Redis: `client-query-buffer-limit`). At most `u32::MAX`.
     pub request_bytes_max: usize,
-    /// Whether passing `bulk_bytes_max` or `arguments_max` is answered with "unauthenticated …".
+    /// Whether exceeding `bulk_bytes_max` or `arguments_max` yields the "unauthenticated …" errors.
     pub unauthenticated: bool,
 }
 
 impl Limits {
-    /// A client that may use the server.
+    /// The limits for a client that has authenticated or does not need to.
     pub const DEFAULT: Self = Self {
         bulk_bytes_max: 512 << 20,
         arguments_max: i32::MAX as usize,
@@ -47,7 +47,7 @@ impl Limits {
         unauthenticated: false,
     };
 
-    /// A client that has not authenticated yet, where a password is asked for.
+    /// The limits for a client that must authenticate and has not done so yet.
     pub const UNAUTHENTICATED: Self =
         Self { bulk_bytes_max: 16 << 10, arguments_max: 10, unauthenticated: true, ..Self::DEFAULT };
 }
@@ -61,35 +61,35 @@ impl Default for Limits {
 /// What [`Parser::parse`] found at the start of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed {
-    /// A whole request of `consumed` bytes; [`Parser::args`] shows it until the next call.
+    /// A complete request of `consumed` bytes. [`Parser::args`] returns its arguments until the next call.
     Request {
         /// Bytes to drop from the front of the buffer, once the arguments are no longer needed.
         consumed: usize,
     },
-    /// `consumed` bytes that ask for nothing (`*0`, a blank line): no reply.
+    /// An empty request (`*0` or a blank line) of `consumed` bytes, which gets no reply.
     Empty {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
     },
-    /// The request is not complete. Call again with the same bytes and more behind them.
+    /// The request is incomplete. Call again with the same bytes and more appended.
     Incomplete {
-        /// At least so many bytes are missing: the rest of the argument that is under way, or 1.
+        /// A lower bound on the missing bytes: the rest of the current argument, or 1.
         wanted: usize,
     },
 }
 
-/// Where the parser stands within a request.
+/// The parser's position within a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Before its first byte.
+    /// Before the first byte.
     Start,
-    /// Within the line `*count`, searched for its end up to here.
+    /// In the `*count` line, which has been searched for its end up to `searched`.
     Count { searched: usize },
-    /// Within an inline command, searched for its line feed up to here.
+    /// In an inline command, which has been searched for a line feed up to `searched`.
     Inline { searched: usize },
-    /// Before an argument's `$`; `searched` is how far its line was looked through.
+    /// At an argument's `$length` line, which has been searched for its end up to `searched`.
     Length { searched: usize },
-    /// Within an argument of so many bytes.
+    /// In an argument of `length` bytes.
     Bulk { length: usize },
 }
 
@@ -97,7 +97,7 @@ enum Stage {
 #[derive(Debug)]
 pub struct Parser {
     stage: Stage,
-    /// Where the next line or argument begins.
+    /// Offset of the next line or argument.
     at: usize,
     /// Arguments still to come.
     remaining: usize,
@@ -114,7 +114,7 @@ impl Default for Parser {
 }
 
 impl Parser {
-    /// A parser before its first request.
+    /// Creates a parser for a new connection.
     pub const fn new() -> Self {
         Self {
             stage: Stage::Start,
@@ -126,13 +126,14 @@ impl Parser {
         }
     }
 
-    /// Parses the request that `buffer` starts with.
+    /// Parses the request at the start of `buffer`.
     ///
-    /// Until it is complete every call must pass the same bytes, with more behind them. After
-    /// [`Parsed::Request`] and [`Parsed::Empty`] the caller drops the consumed bytes.
+    /// Until the request is complete, every call must pass the same bytes with more appended. After
+    /// [`Parsed::Request`] or [`Parsed::Empty`], the caller drops the consumed bytes.
     ///
     /// # Errors
-    /// A [`ProtocolError`] ends the connection: what follows cannot be understood.
+    /// After a [`ProtocolError`] the rest of the stream is unparsable, and the caller must close the
+    /// connection.
     #[inline]
     pub fn parse(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
         match self.stage {
@@ -226,8 +227,8 @@ impl Parser {
         }
     }
 
-    /// The hot path: takes the arguments that lie whole in the buffer and announce at most 999 bytes. Answers whether
-    /// those were all; whatever is unusual is left to [`Parser::arguments`].
+    /// The fast path: parses arguments of at most 999 bytes that are completely in the buffer. Returns
+    /// whether that finished the request. All other cases are left to [`Parser::arguments`].
     #[inline]
     fn whole_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
         let end_max = buffer.len().min(limits.request_bytes_max);
@@ -286,7 +287,7 @@ impl Parser {
         Ok(Some(length))
     }
 
-    /// Reads an inline command, whose first `searched` bytes hold no line feed.
+    /// Reads an inline command whose first `searched` bytes contain no line feed.
     fn inline(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
         let found = buffer.get(searched..).and_then(|rest| memchr::memchr(b'\n', rest));
         let length = found.map_or(buffer.len(), |at| searched + at);
@@ -309,7 +310,7 @@ impl Parser {
         Ok(if self.spans.is_empty() { Parsed::Empty { consumed } } else { Parsed::Request { consumed } })
     }
 
-    /// Forgets the last request, and the memory that only a huge one needed.
+    /// Clears the last request, and frees any excess capacity that it needed.
     #[inline]
     fn reset(&mut self) {
         self.stage = Stage::Start;
@@ -327,7 +328,7 @@ impl Parser {
     }
 }
 
-/// A line that holds one number behind its first byte.
+/// The result of parsing a line that consists of a type byte and a number.
 enum Line {
     /// The number, and where the next line begins.
     Number {
@@ -342,7 +343,7 @@ enum Line {
     TooLong,
 }
 
-/// Reads the line at `start` that was searched for its end up to `searched`.
+/// Parses the line at `start`, which has already been searched for its end up to `searched`.
 #[inline]
 fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let Some(text) = buffer.get(start..) else {
@@ -357,7 +358,7 @@ fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line 
     }
 }
 
-/// The length behind a `$`, when it has one to three digits, and the bytes of its line.
+/// Parses a `$` line with one to three digits. Returns the announced length and the size of the line.
 #[inline]
 fn short_length(text: &[u8]) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte & 0x0f);
@@ -379,7 +380,7 @@ fn long_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> 
     if end - start.min(end) > bytes_max {
         return Line::TooLong;
     }
-    // The line feed, whatever it is, belongs to the line.
+    // The byte after the carriage return belongs to the line, whether or not it is a line feed.
     if found.is_none() || end + 1 >= buffer.len() {
         return Line::Incomplete { searched: end };
     }
@@ -389,8 +390,8 @@ fn long_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> 
     }
 }
 
-/// The integer that `text` spells in its one canonical way, as Redis's `string2ll`: no sign but `-`, no leading
-/// zero, no space, nothing beyond 64 bits.
+/// Parses an integer in canonical form, like Redis's `string2ll`: no sign except `-`, no leading zeros, no
+/// spaces, and within 64 bits.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     match digits {

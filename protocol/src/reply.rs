@@ -1,38 +1,39 @@
-//! A reply as a value: what commands off the hot path answer, and what tests compare.
+//! Replies as owned values, used by commands off the hot path and by tests.
 
 use std::borrow::Cow;
 
 use crate::writer::{Resp, Writer};
 
-/// One reply.
+/// A RESP reply.
 ///
-/// Its depth is bounded by the code that builds it, never by a client; so writing it may recurse.
+/// Its nesting depth is determined by the code that builds it, never by a client, so it is safe to write
+/// recursively.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
     /// `+OK`.
     Ok,
-    /// A simple string: ours and one line.
+    /// A simple string. It must be a single line, and must not come from a client.
     Simple(Cow<'static, str>),
     /// An error, which begins with its code (`ERR …`). Line breaks become spaces when written.
     Error(Cow<'static, str>),
     Integer(i64),
     /// A bulk string.
     Bulk(Vec<u8>),
-    /// The value that is not there.
+    /// The null value: a null bulk string in RESP2.
     Null,
-    /// The array that is not there.
+    /// The null array.
     NullArray,
     Array(Vec<Reply>),
-    /// Keys and values.
+    /// A map of keys to values.
     Map(Vec<(Reply, Reply)>),
     Set(Vec<Reply>),
-    /// A floating point number.
+    /// A floating-point number.
     Double(f64),
-    /// A truth value.
+    /// A boolean.
     Boolean(bool),
     /// An integer of any size: an optional sign and digits.
     BigNumber(String),
-    /// A text with its format.
+    /// A verbatim string, with its format.
     Verbatim {
         /// `txt` or `mkd`.
         format: [u8; 3],
@@ -40,15 +41,15 @@ pub enum Reply {
     },
     /// An out-of-band message.
     Push(Vec<Reply>),
-    /// Several replies, one after the other: what commands answer that change subscriptions.
+    /// Several consecutive replies, as sent by commands that change subscriptions.
     Several(Vec<Reply>),
-    /// Things and what belongs to each: a flat array in RESP2, pairs in RESP3.
+    /// A list of pairs: a flat array in RESP2, and an array of two-element arrays in RESP3.
     Pairs(Vec<(Reply, Reply)>),
-    /// What was written as a reply elsewhere.
+    /// A reply that is already encoded.
     Raw(Vec<u8>),
-    /// Keys and what each has: pairs in RESP2, a map in RESP3.
+    /// A result for each key: an array of two-element arrays in RESP2, and a map in RESP3.
     ByKey(Vec<(Reply, Reply)>),
-    /// A number in decimal text, as a coordinate is told: a bulk string in RESP2.
+    /// A preformatted decimal number, such as a coordinate: a bulk string in RESP2, and a double in RESP3.
     Decimal(Vec<u8>),
 }
 
@@ -77,7 +78,7 @@ impl Reply {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// A text that clients show as it is (`INFO`).
+    /// A verbatim string that clients display unchanged, as for `INFO`.
     pub fn verbatim(text: impl Into<Vec<u8>>) -> Self {
         Self::Verbatim { format: *b"txt", text: text.into() }
     }
@@ -87,7 +88,7 @@ impl Reply {
         Self::Map(pairs.into_iter().map(|(key, value)| (Self::text(key), value)).collect())
     }
 
-    /// The memory that the reply takes, in bytes.
+    /// The memory used by the reply, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -112,7 +113,7 @@ impl Reply {
             }
     }
 
-    /// Writes this reply at the end of the output.
+    /// Appends this reply to the output.
     pub fn write(&self, writer: &mut Writer<'_>) {
         match self {
             Self::Ok => writer.ok(),

@@ -3,18 +3,18 @@
 use std::fmt;
 use std::iter::FusedIterator;
 
-/// Where one argument lies in the bytes of its request.
+/// The byte range of one argument within its request.
 ///
-/// 32 bits suffice, since [`crate::Limits::request_bytes_max`] is cut to `u32::MAX`.
+/// 32 bits suffice, because [`crate::Limits::request_bytes_max`] is capped at `u32::MAX`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) start: u32,
     pub(crate) end: u32,
 }
 
-/// The arguments of one request, the command's name first.
+/// The arguments of one request, starting with the command name.
 ///
-/// A pair of pointers: copying it is free, and it allocates nothing.
+/// A borrowed view, which is cheap to copy and never allocates.
 #[derive(Clone, Copy)]
 pub struct Args<'a> {
     bytes: &'a [u8],
@@ -26,31 +26,32 @@ impl<'a> Args<'a> {
         Self { bytes, spans }
     }
 
-    /// How many arguments there are, the command's name included.
+    /// The number of arguments, including the command name.
     #[inline]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there is no argument left.
+    /// Whether there are no arguments.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The argument at `index`, or `None` behind the last.
+    /// The argument at `index`, or `None` if it is out of range.
     #[inline]
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
         self.spans.get(index).map(|span| self.slice(*span))
     }
 
-    /// The argument at `index`, or an empty one behind the last: for commands whose arity is checked already.
+    /// The argument at `index`, or an empty slice if it is out of range. For commands whose arity has been
+    /// checked.
     #[inline]
     pub fn arg(&self, index: usize) -> &'a [u8] {
         self.get(index).unwrap_or_default()
     }
 
-    /// The arguments from `index` on: none when it lies behind the last.
+    /// The arguments from `index` onward, which are empty if it is out of range.
     #[inline]
     pub fn from(&self, index: usize) -> Self {
         Self { bytes: self.bytes, spans: self.spans.get(index..).unwrap_or_default() }
@@ -67,7 +68,7 @@ impl<'a> Args<'a> {
         OwnedArgs::of(self.iter())
     }
 
-    /// Bytes of all arguments together.
+    /// The total size of all arguments, in bytes.
     pub fn bytes(&self) -> usize {
         self.iter().map(<[u8]>::len).sum()
     }
@@ -78,7 +79,8 @@ impl<'a> Args<'a> {
     }
 }
 
-/// The bytes of `span`; empty when `bytes` is not the buffer that was parsed, which is a caller's mistake.
+/// The bytes of `span`. Empty if the span is out of range, which means that the caller passed a different
+/// buffer than the one parsed.
 #[inline]
 fn slice(bytes: &[u8], span: Span) -> &[u8] {
     bytes.get(span.start as usize..span.end as usize).unwrap_or_default()
@@ -131,7 +133,7 @@ impl DoubleEndedIterator for ArgsIter<'_> {
 impl ExactSizeIterator for ArgsIter<'_> {}
 impl FusedIterator for ArgsIter<'_> {}
 
-/// Arguments that own their bytes: of commands that outlive the read buffer.
+/// Owned arguments, for commands that outlive the read buffer.
 ///
 /// ```
 /// let owned: gyre_protocol::OwnedArgs = ["SET", "key", "value"].into_iter().collect();
@@ -144,7 +146,7 @@ pub struct OwnedArgs {
 }
 
 impl OwnedArgs {
-    /// As collecting `items`, with memory that is allocated once.
+    /// Like collecting `items`, but allocates the exact capacity up front.
     pub fn of<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
         Self { bytes, spans: Vec::with_capacity(items.len()) }.with(items)
@@ -158,32 +160,33 @@ impl OwnedArgs {
         self
     }
 
-    /// The view that commands take.
+    /// The borrowed view that command handlers take.
     pub fn args(&self) -> Args<'_> {
         Args::new(&self.bytes, &self.spans)
     }
 
-    /// How many arguments there are, the command's name included.
+    /// The number of arguments, including the command name.
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no arguments.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// The argument at `index`, or an empty one behind the last: for commands whose arity is checked already.
+    /// The argument at `index`, or an empty slice if it is out of range. For commands whose arity has been
+    /// checked.
     pub fn get(&self, index: usize) -> &[u8] {
         self.args().arg(index)
     }
 
-    /// The arguments from `index` on.
+    /// The arguments from `index` onward.
     pub fn from(&self, index: usize) -> ArgsIter<'_> {
         self.args().from(index).iter()
     }
 
-    /// Adds one argument; refuses it, and answers false, when all together would pass 4 GiB.
+    /// Appends an argument. Returns `false`, without appending, if the total size would exceed 4 GiB.
     pub fn push(&mut self, arg: &[u8]) -> bool {
         let start = self.bytes.len();
         let (Ok(start), Ok(end)) = (u32::try_from(start), u32::try_from(start.saturating_add(arg.len())))

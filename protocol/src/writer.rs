@@ -1,9 +1,9 @@
-//! Replies to bytes, straight into the output buffer of a connection.
+//! Encodes replies directly into a connection's output buffer.
 
-/// The protocol version of a connection, as `HELLO` chose it.
+/// The protocol version of a connection, as selected by `HELLO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Resp {
-    /// RESP2: what every connection starts with.
+    /// RESP2, the default for a new connection.
     #[default]
     Two,
     /// RESP3.
@@ -31,7 +31,7 @@ pub struct Writer<'o> {
 }
 
 impl<'o> Writer<'o> {
-    /// A writer at the end of `out`.
+    /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'o mut Vec<u8>, resp: Resp) -> Self {
         Self { out, resp }
@@ -49,13 +49,14 @@ impl<'o> Writer<'o> {
         self.out.len()
     }
 
-    /// Takes back everything written after [`Writer::written`] was `length`: an answer that turned into an error.
+    /// Discards everything written since [`Writer::written`] returned `length`, to replace a partial reply
+    /// with an error.
     #[inline]
     pub fn truncate(&mut self, length: usize) {
         self.out.truncate(length);
     }
 
-    /// Bytes that are RESP already.
+    /// Bytes that are already RESP-encoded.
     #[inline]
     pub fn raw(&mut self, resp: &[u8]) {
         self.out.extend_from_slice(resp);
@@ -67,7 +68,7 @@ impl<'o> Writer<'o> {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A simple string: `text` is ours and one line.
+    /// A simple string. `text` must be a single line, and must not come from a client.
     #[inline]
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line: {text:?}");
@@ -114,7 +115,7 @@ impl<'o> Writer<'o> {
         self.bulk(itoa::Buffer::new().format(value).as_bytes());
     }
 
-    /// The value that is not there.
+    /// The null value: a null bulk string in RESP2.
     #[inline]
     pub fn null(&mut self) {
         self.out.extend_from_slice(match self.resp {
@@ -123,7 +124,7 @@ impl<'o> Writer<'o> {
         });
     }
 
-    /// The array that is not there.
+    /// The null array.
     #[inline]
     pub fn null_array(&mut self) {
         self.out.extend_from_slice(match self.resp {
@@ -138,7 +139,7 @@ impl<'o> Writer<'o> {
         self.header(b'*', items);
     }
 
-    /// The start of a map: `pairs` times a key and a value follow.
+    /// The start of a map: `pairs` key-value pairs follow.
     #[inline]
     pub fn map(&mut self, pairs: usize) {
         match self.resp {
@@ -159,7 +160,7 @@ impl<'o> Writer<'o> {
         self.either(b'*', b'>', items);
     }
 
-    /// A floating point number, in the fewest digits that read back as the same number, as Redis 7.2 writes it.
+    /// A floating-point number, with the fewest digits that round-trip, as in Redis 7.2.
     pub fn double(&mut self, value: f64) {
         let text = crate::double::format(value);
         match self.resp {
@@ -168,7 +169,7 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// A truth value.
+    /// A boolean.
     #[inline]
     pub fn boolean(&mut self, value: bool) {
         self.out.extend_from_slice(match (self.resp, value) {
@@ -187,7 +188,7 @@ impl<'o> Writer<'o> {
         }
     }
 
-    /// A text with its format (`txt`, `mkd`).
+    /// A verbatim string with its format (`txt` or `mkd`).
     pub fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
         match self.resp {
             Resp::Two => self.bulk(text),

@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
 
-/// The system's allocator, counting what each thread asks for.
+/// A wrapper around the system allocator that counts the bytes allocated by each thread.
 struct Counting;
 
 thread_local! {
@@ -30,14 +30,14 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Bytes that `work` asks for.
+/// The number of bytes that `work` allocates.
 fn allocated(work: impl FnOnce()) -> usize {
     let before = BYTES.get();
     work();
     BYTES.get() - before
 }
 
-/// Parses all of `stream`; answers how many requests there were.
+/// Parses all of `stream`, and returns the number of requests.
 fn drain(parser: &mut Parser, stream: &[u8]) -> usize {
     let (mut rest, mut requests) = (stream, 0);
     while let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) {

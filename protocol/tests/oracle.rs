@@ -1,16 +1,19 @@
-//! redis-protocol 6 as an oracle: on valid input it and we read and print the same.
+//! Differential tests with redis-protocol 6 as the oracle: both implementations must decode and encode valid
+//! input identically.
 //!
-//! Left out, because the oracle is wrong there (each with a test that it still is, so that this list stays true):
-//! - integers just below 10^15 (and higher powers) are given one byte too many, a stray NUL in the stream unless the
-//!   caller cuts it off: cut off here;
-//! - inline commands are refused;
-//! - sizes have no limits: `*1000000000` waits for a thousand million arguments.
+//! Excluded because the oracle is wrong (each case has a test that it still is, to keep this list accurate):
+//! - For integers just below 10^15 and higher powers of ten, it reserves one byte too many. That leaves an
+//!   extra NUL in the stream unless the caller truncates it, as these tests do.
+//! - It rejects inline commands.
+//! - It has no size limits: `*1000000000` waits for a billion arguments.
 //!
-//! Left out, because the two need not agree:
-//! - deeply nested arrays, on which the oracle overflows its stack (measured at 5–32 kB of `*1\r\n`); a request of
-//!   ours never nests;
-//! - doubles are laid out differently (`1e+19` is `10000000000000000000` there): compared as numbers;
-//! - maps and sets have no order there: compared with one entry, and in decoding only.
+//! Excluded because the two need not agree:
+//! - The oracle overflows its stack on deeply nested arrays (measured at 5–32 kB of `*1\r\n`). Gyre's
+//!   requests never nest.
+//! - Doubles are formatted differently (the oracle writes `1e+19` as `10000000000000000000`), so they are
+//!   compared as numbers.
+//! - The oracle's maps and sets are unordered, so they are compared with a single entry, and only when
+//!   decoding.
 
 use gyre_protocol::{Limits, Parsed, Parser, Reply, Resp, Writer};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
@@ -102,12 +105,12 @@ fn frame3(reply: &Reply) -> Frame3 {
             let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
             Frame3::Double { data: number.unwrap_or(f64::NAN), attributes }
         }
-        // These are several frames, and whatever another node has written.
+        // These are not single frames: one is a sequence, and the other was encoded by another node.
         other @ (Reply::Several(_) | Reply::Raw(_)) => panic!("{other:?} is not generated"),
     }
 }
 
-/// Whether the oracle prints `reply` as it should.
+/// Whether the oracle's encoding of `reply` is expected to match Gyre's byte for byte.
 fn oracle_prints(reply: &Reply) -> bool {
     match reply {
         Reply::Double(_) | Reply::Map(_) | Reply::ByKey(_) | Reply::Set(_) => false,
@@ -173,7 +176,7 @@ proptest! {
         let ours = written(&reply, Resp::Two);
         let frame = frame2(&reply);
         assert_eq!(resp2::decode::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
-        // The oracle prints every null as `$-1`, and RESP3's types through their RESP2 frames.
+        // The oracle encodes every null as `$-1`, and RESP3 types through their RESP2 frames.
         if oracle_prints(&reply) && !format!("{reply:?}").contains("NullArray") {
             assert_eq!(encode2(&frame), ours);
         }

@@ -1,9 +1,9 @@
-//! Nothing a client writes makes the quoting panic, loop or misread.
+//! No client input makes the unquoting of inline commands panic, loop or return wrong arguments.
 
 use gyre_protocol::{Limits, Parsed, Parser};
 use proptest::prelude::{any, prop, proptest};
 
-/// `argument` as an inline command spells it.
+/// `argument`, quoted and escaped for an inline command.
 fn quoted(argument: &[u8]) -> String {
     let escaped: String = argument.iter().map(|byte| format!("\\x{byte:02x}")).collect();
     format!("\"{escaped}\"")

@@ -1,9 +1,9 @@
-//! The parser's result depends on the bytes, never on how they were cut; and no bytes make it panic.
+//! The parser's result does not depend on how the input is split, and no input makes it panic.
 
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
 
-/// Limits small enough to be met by generated input.
+/// Limits small enough for generated input to reach.
 const SMALL: Limits = Limits {
     bulk_bytes_max: 64,
     arguments_max: 8,
@@ -12,7 +12,7 @@ const SMALL: Limits = Limits {
     unauthenticated: false,
 };
 
-/// All requests of a connection, and what ended it.
+/// The requests of one connection, and the error that ended it, if any.
 #[derive(Debug, PartialEq, Eq, Default)]
 struct Session {
     requests: Vec<Vec<Vec<u8>>>,
@@ -50,7 +50,7 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
     session
 }
 
-/// Asserts that `stream` reads the same in one piece, byte by byte, and in pieces of `size`.
+/// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size`.
 fn assert_same_however_cut(stream: &[u8], size: usize) {
     let whole = session([stream], &SMALL);
     assert_eq!(session(stream.chunks(1), &SMALL), whole, "{}", stream.escape_ascii());

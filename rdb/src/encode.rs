@@ -1,8 +1,9 @@
-//! Values as bytes. All are written in the plain forms, which every Redis reads: it packs and compresses them as it likes when it loads them.
+//! Encodes values as RDB. Only the plain encodings are used, which every Redis version reads and converts to
+//! its own compact encodings on load.
 
 use crate::{Value, stream};
 
-/// The version that is said to be written: that of Redis 5. Redis refuses only what is newer than itself.
+/// The RDB version written, which is that of Redis 5. Redis rejects only versions newer than its own.
 pub(crate) const VERSION: u16 = 9;
 
 pub(crate) fn put_length(out: &mut Vec<u8>, length: u64) {
@@ -25,7 +26,7 @@ pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     out.extend_from_slice(string);
 }
 
-/// Appends the type of `value`, and itself.
+/// Appends the type byte and the encoding of `value`.
 pub(crate) fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
         Value::String(string) => {

@@ -1,22 +1,22 @@
-//! What may be wrong with bytes.
+//! Decoding errors.
 
 use std::io;
 
-/// Why bytes are not taken. What follows them cannot be read either.
+/// Why decoding failed. The rest of the input cannot be decoded either.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     #[error("it ends too early")]
     Truncated,
-    /// It says what is wrong.
+    /// The input is corrupt, as described by the message.
     #[error("it is damaged: {0}")]
     Malformed(&'static str),
     #[error("it is damaged: the checksum does not match")]
     Checksum,
-    /// Written by something newer, or by something else.
+    /// An unknown type code, written by a newer version or another program.
     #[error("it has a part of type {0}, which is not known here")]
     UnknownType(u8),
-    /// It is no such file at all.
+    /// The input is not an RDB file.
     #[error("it is no dump file of Redis")]
     NoDump,
     /// A value needs more memory than the caller allows.
@@ -28,7 +28,7 @@ pub enum Error {
     Io(io::Error),
 }
 
-/// What a value is that has no counterpart here. It was passed over.
+/// Describes a value that Gyre does not support. The value was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unsupported(pub(crate) String);

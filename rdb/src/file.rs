@@ -1,4 +1,5 @@
-//! Dump files: a name with the version, parts that each begin with a type, and a checksum.
+//! RDB files: a magic string with the version, a sequence of items that each start with a type byte or
+//! opcode, and a checksum.
 
 use std::io::{self, Read, Write};
 
@@ -9,7 +10,7 @@ use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, Unsupported, Value, payload};
 
-/// From this version on files end with a checksum.
+/// The first RDB version whose files end with a checksum.
 const SUMMED_VERSION_MIN: u32 = 5;
 
 const SLOT: u8 = 244;
@@ -24,11 +25,11 @@ const EXPIRY_SECONDS: u8 = 253;
 const DATABASE: u8 = 254;
 const END: u8 = 255;
 
-/// What a file has.
+/// An item of an RDB file.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Item {
     Entry(Entry),
-    /// The source of a library of functions.
+    /// The source code of a function library.
     Library(Vec<u8>),
 }
 
@@ -36,13 +37,13 @@ pub enum Item {
 pub struct Entry {
     pub db: u64,
     pub key: Vec<u8>,
-    /// Or what it is, if there is nothing like it here.
+    /// The value, or its description if it is unsupported.
     pub value: Result<Value, Unsupported>,
     /// A Unix time in milliseconds.
     pub expiry_ms: Option<u64>,
 }
 
-/// Reads a file, one [`Item`] after the other. After an error there are no more.
+/// A streaming RDB reader that iterates over [`Item`]s. Iteration ends after an error.
 pub struct File<R> {
     source: Source<R>,
     version: u32,
@@ -52,10 +53,11 @@ pub struct File<R> {
 }
 
 impl<R: Read> File<R> {
-    /// The file that `input` is, which should be buffered. A value may take `value_bytes_max` of memory.
+    /// Reads the file header from `input`, which should be buffered. Each value may use up to
+    /// `value_bytes_max` of memory.
     ///
     /// # Errors
-    /// [`Error::NoDump`] if it is none.
+    /// [`Error::NoDump`] if `input` is not an RDB file.
     pub fn open(input: R, value_bytes_max: u64) -> Result<File<R>, Error> {
         let mut source = Source::new(input, value_bytes_max);
         source.begin_sum();
@@ -69,7 +71,8 @@ impl<R: Read> File<R> {
         Ok(File { source, version: version.ok_or(Error::NoDump)?, dialect, db: 0, is_over: false })
     }
 
-    /// What follows the file, once all of it was read: an append-only file may begin with one.
+    /// Returns the remaining input. Use it after the last item, to read the commands that follow an
+    /// append-only file's RDB preamble.
     pub fn into_input(self) -> R {
         self.source.into_input()
     }
@@ -82,7 +85,7 @@ impl<R: Read> File<R> {
             match source.byte()? {
                 END => return self.finish().map(|()| None),
                 DATABASE => self.db = source.length()?,
-                // A time before 1970 has passed as well as its beginning.
+                // A time before 1970 is clamped to zero, which is expired all the same.
                 EXPIRY_MS => expiry_ms = Some(i64::from_le_bytes(source.array()?).try_into().unwrap_or(0)),
                 EXPIRY_SECONDS => {
                     let seconds = u64::try_from(i32::from_le_bytes(source.array()?)).unwrap_or(0);
@@ -109,7 +112,7 @@ impl<R: Read> File<R> {
         if self.version < SUMMED_VERSION_MIN {
             return Ok(());
         }
-        // Who does not want to make a sum writes 0.
+        // A writer with checksums disabled writes 0.
         match u64::from_le_bytes(self.source.array()?) {
             written if written != 0 && written != sum => Err(Error::Checksum),
             _ => Ok(()),
@@ -130,7 +133,7 @@ impl<R: Read> Iterator for File<R> {
     }
 }
 
-/// Writes a file.
+/// A streaming RDB file writer.
 pub struct Writer<W> {
     output: W,
     sum: Digest<'static, u64, Table<16>>,
@@ -138,7 +141,7 @@ pub struct Writer<W> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins a file in `output`, which should be buffered.
+    /// Writes the file header to `output`, which should be buffered.
     pub fn new(output: W) -> io::Result<Writer<W>> {
         let mut writer = Writer { output, sum: CHECKSUM.digest(), db: None };
         writer.put(format!("REDIS{VERSION:04}").as_bytes())?;
@@ -150,17 +153,17 @@ impl<W: Write> Writer<W> {
         self.output.write_all(bytes)
     }
 
-    /// Adds a library of functions.
+    /// Adds a function library.
     pub fn library(&mut self, source: &[u8]) -> io::Result<()> {
         let mut bytes = vec![FUNCTION];
         encode::put_string(&mut bytes, source);
         self.put(&bytes)
     }
 
-    /// Adds a key, for which `DUMP` has answered `payload`. Whoever changes databases seldom writes less.
+    /// Adds a key from its `DUMP` payload, `dumped`. Grouping keys by database makes the file smaller.
     ///
     /// # Errors
-    /// [`Error::Checksum`] if the payload is damaged; nothing is written then.
+    /// [`Error::Checksum`] if the payload is corrupt. Nothing is written in that case.
     pub fn entry(&mut self, db: u64, key: &[u8], expiry_ms: Option<u64>, dumped: &[u8]) -> Result<(), Error> {
         let (content, _) = payload::split(dumped)?;
         let (code, value) = content.split_first().ok_or(Error::Truncated)?;
@@ -180,7 +183,7 @@ impl<W: Write> Writer<W> {
         Ok(self.put(value)?)
     }
 
-    /// Ends the file. Answers what it was written to, which has not been flushed.
+    /// Writes the end marker and checksum, and returns the output without flushing it.
     pub fn finish(mut self) -> io::Result<W> {
         self.put(&[END])?;
         self.output.write_all(&self.sum.finalize().to_le_bytes())?;

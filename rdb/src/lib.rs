@@ -1,10 +1,11 @@
-//! RDB, the format of Redis's dump files and of what its `DUMP` answers: bytes to typed values, and back.
+//! A decoder and encoder for RDB, the format of Redis's dump files and `DUMP` payloads.
 //!
-//! Read is what Redis writes from version 3.2 on (RDB 6), and Valkey. What the modules of Redis write, and hashes whose fields expire by
-//! themselves, cannot be [`Value`]s: they are passed over, and [named](Unsupported). Written is what Redis 5 and everything after it reads; streams
-//! need Redis 7.0, which is the first to write down all that they have.
+//! The decoder reads the output of Redis 3.2 and later (RDB 6), and of Valkey. Module values and hashes with
+//! per-field expiry cannot be represented as [`Value`]s, and are skipped and [reported](Unsupported). The
+//! encoder's output is readable by Redis 5 and later. Streams need Redis 7.0, the first version whose format
+//! holds all of their metadata.
 //!
-//! No bytes make it panic, and none make it take more memory than the caller allows for a value.
+//! No input causes a panic, or makes a value use more memory than the caller allows.
 
 mod encode;
 mod error;
@@ -25,13 +26,13 @@ pub use log::Commands;
 pub use payload::{dump, restore};
 pub use stream::{Consumer, Group, Pending, Stream, StreamEntry};
 
-/// What a key has.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     String(Vec<u8>),
     List(Vec<Vec<u8>>),
     Set(Vec<Vec<u8>>),
-    /// Members with their scores, which are numbers.
+    /// Members with their scores, which are never NaN.
     SortedSet(Vec<(Vec<u8>, f64)>),
     /// Fields with their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
@@ -39,7 +40,8 @@ pub enum Value {
 }
 
 impl Value {
-    /// Whether it is a collection without elements: Redis has no such keys. A stream may be empty.
+    /// Whether this is an empty collection, which Redis does not allow as a key. Streams are exempt, because
+    /// they may be empty.
     pub fn is_nothing(&self) -> bool {
         match self {
             Value::List(elements) | Value::Set(elements) => elements.is_empty(),

@@ -1,4 +1,4 @@
-//! Append-only files: commands as clients send them, one after the other. Such a file may begin with a dump file.
+//! Append-only files (AOF): a sequence of RESP commands, optionally preceded by an RDB preamble.
 
 use std::io::{BufRead, Read};
 
@@ -6,14 +6,16 @@ use crate::Error;
 
 const DAMAGED: Error = Error::Malformed("no command stands where one should");
 
-/// So long a line with a number may be.
+/// Maximum size of a count or length line.
 const LINE_BYTES_MAX: u64 = 64;
-/// So long a line of remarks may be.
+/// Maximum size of an annotation line.
 const REMARK_BYTES_MAX: u64 = 64 << 10;
-/// So much is taken for a word before any of it has arrived.
+/// Maximum preallocation for an argument before its bytes have been read.
 const AHEAD_BYTES: u64 = 64 << 10;
 
-/// The commands in a file, as their words. After an error there are no more; [`Error::Truncated`]: the last was not written to its end.
+/// An iterator over the commands of an append-only file, each as a list of arguments.
+///
+/// Iteration ends after an error. [`Error::Truncated`] means that the last command was only partly written.
 pub struct Commands<R> {
     input: R,
     command_bytes_max: u64,
@@ -21,12 +23,12 @@ pub struct Commands<R> {
 }
 
 impl<R: BufRead> Commands<R> {
-    /// Those in `input`, of which each may take `command_bytes_max` of memory.
+    /// Reads commands from `input`. Each may use up to `command_bytes_max` of memory.
     pub fn new(input: R, command_bytes_max: u64) -> Commands<R> {
         Commands { input, command_bytes_max, is_over: false }
     }
 
-    /// What was not read yet.
+    /// Returns the unread input.
     pub fn into_input(self) -> R {
         self.input
     }
@@ -41,7 +43,7 @@ impl<R: BufRead> Commands<R> {
         }
     }
 
-    /// The number on the next line, behind `mark`.
+    /// Reads a line that consists of `mark` and a number.
     fn number(&mut self, mark: u8) -> Result<u64, Error> {
         let line = self.line(LINE_BYTES_MAX)?;
         let digits = line.strip_prefix(&[mark]).and_then(|digits| std::str::from_utf8(digits).ok());

@@ -1,13 +1,15 @@
-//! LZF, by which Redis compresses strings. Only to read it: whoever writes here leaves strings as they are.
+//! A decompressor for LZF, with which Redis compresses strings. This crate never compresses.
 //!
-//! A byte below 32 says how many bytes follow as they are, less one. Any other repeats what was there before: its upper three bits are the length
-//! less two (7: a byte is added), its lower five and another byte how far back that is, less one.
+//! A control byte below 32 starts a literal run, and is its length minus one. Any other starts a
+//! back-reference. Its upper three bits are the length minus two, and if they are 7, the next byte is added
+//! to the length. Its lower five bits and one more byte are the distance minus one.
 
 use crate::Error;
 
 const DAMAGED: Error = Error::Malformed("a compressed string");
 
-/// The string of `length` bytes that `input` is. Memory is taken as the string grows.
+/// Decompresses `input`, which must yield exactly `length` bytes. Memory is allocated only as the output
+/// grows.
 pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     let (mut out, mut rest) = (Vec::new(), input);
     while let Some((&control, after)) = rest.split_first() {
@@ -30,7 +32,7 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     if out.len() as u64 == length { Ok(out) } else { Err(DAMAGED) }
 }
 
-/// Appends `count` bytes of those that begin `back` before the end; they may reach into what is appended.
+/// Copies `count` bytes from `back` bytes before the end of `out`. The source may overlap the appended bytes.
 fn repeat(out: &mut Vec<u8>, back: usize, mut count: usize) -> Result<(), Error> {
     let start = out.len().checked_sub(back).ok_or(DAMAGED)?;
     while count > 0 {

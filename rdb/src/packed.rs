@@ -1,10 +1,11 @@
-//! The small collections that Redis keeps in one piece of memory, and writes as that: listpacks, and ziplists, zipmaps and sets of integers.
+//! Redis's compact encodings for small collections, which RDB stores verbatim: listpack, ziplist, zipmap and
+//! intset.
 
 use crate::Error;
 
 const DAMAGED: Error = Error::Malformed("a packed collection");
 
-/// An element.
+/// An element of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Packed<'a> {
     Bytes(&'a [u8]),
@@ -19,7 +20,7 @@ impl Packed<'_> {
         }
     }
 
-    /// The number that it is, or that it says.
+    /// The element as an integer, parsing it if it is a string.
     pub(crate) fn integer(self) -> Result<i64, Error> {
         match self {
             Packed::Integer(number) => Ok(number),
@@ -29,34 +30,34 @@ impl Packed<'_> {
         }
     }
 
-    /// The same for a score.
+    /// The element as a sorted set score.
     pub(crate) fn score(self) -> Result<f64, Error> {
         score(&self.into_bytes())
     }
 }
 
-/// The number that `text` says.
+/// Parses a score. NaN is rejected.
 pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     number.filter(|number| !number.is_nan()).ok_or(Error::Malformed("a score that is no number"))
 }
 
-/// How a collection is packed.
+/// The encoding of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     Listpack,
     Ziplist,
     Zipmap,
-    /// Integers of so many bytes each.
+    /// An intset, with the width of each integer in bytes.
     Integers(usize),
 }
 
-/// The elements of a packed collection, in order.
+/// An iterator over the elements of a packed collection.
 #[derive(Clone, Debug)]
 pub(crate) struct Pack<'a> {
     form: Form,
     rest: Bytes<'a>,
-    /// The next element is a value of a zipmap.
+    /// Whether the next element is a zipmap value rather than a key.
     is_value: bool,
 }
 
@@ -64,9 +65,9 @@ impl<'a> Pack<'a> {
     pub(crate) fn new(form: Form, bytes: &'a [u8]) -> Result<Pack<'a>, Error> {
         let (mut rest, mut form) = (Bytes(bytes), form);
         match &mut form {
-            // How many bytes there are, and how many elements.
+            // Skip the total size and the element count.
             Form::Listpack => drop(rest.take(6)?),
-            // The same, and where the last one is.
+            // Skip the total size, the tail offset and the element count.
             Form::Ziplist => drop(rest.take(10)?),
             Form::Zipmap => drop(rest.take(1)?),
             Form::Integers(width) => {
@@ -80,7 +81,7 @@ impl<'a> Pack<'a> {
         Ok(Pack { form, rest, is_value: false })
     }
 
-    /// The next element, which must be there.
+    /// The next element, or an error if there is none.
     pub(crate) fn expect(&mut self) -> Result<Packed<'a>, Error> {
         self.next().ok_or(DAMAGED)?
     }
@@ -124,17 +125,17 @@ impl<'a> Bytes<'a> {
         self.take(1).map(|byte| byte.first().copied().unwrap_or_default())
     }
 
-    /// A length of so many bytes, of which the lowest is the first.
+    /// Reads a little-endian length of `width` bytes.
     fn little(&mut self, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
-    /// The same the other way around, with the bits of `high` above it.
+    /// Reads a big-endian length of `width` bytes, with `high` as its most significant bits.
     fn big(&mut self, high: u8, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().fold(high.into(), |length, byte| length << 8 | usize::from(*byte)))
     }
 
-    /// An integer with a sign, of so many bytes.
+    /// Reads a signed little-endian integer of `width` bytes.
     fn integer(&mut self, width: usize) -> Result<Packed<'a>, Error> {
         let mut bytes = [0; 8];
         let taken = self.take(width)?;
@@ -146,7 +147,7 @@ impl<'a> Bytes<'a> {
         self.take(length).map(Packed::Bytes)
     }
 
-    /// An element, and behind it how long it is, for those who go backwards.
+    /// Reads a listpack entry: the element, followed by its length for backward traversal.
     fn listpack(&mut self) -> Result<Packed<'a>, Error> {
         let before = self.0.len();
         let first = self.byte()?;
@@ -173,7 +174,7 @@ impl<'a> Bytes<'a> {
         Ok(element)
     }
 
-    /// An element, and before it how long the one before it is.
+    /// Reads a ziplist entry: the length of the previous entry, followed by the element.
     fn ziplist(&mut self) -> Result<Packed<'a>, Error> {
         if self.byte()? == 0xfe {
             self.take(4)?;
@@ -203,7 +204,7 @@ impl<'a> Bytes<'a> {
     }
 }
 
-/// How many bytes say that an element of a listpack has `length`. The bounds are those of Redis.
+/// The size of the trailing length field of a listpack entry of `length` bytes. The thresholds match Redis's.
 fn back_length_bytes(length: usize) -> usize {
     match length {
         0..=127 => 1,
@@ -214,7 +215,7 @@ fn back_length_bytes(length: usize) -> usize {
     }
 }
 
-/// Makes a listpack.
+/// Builds a listpack.
 #[derive(Default)]
 pub(crate) struct Builder {
     elements: Vec<u8>,
@@ -230,7 +231,7 @@ impl Builder {
         }
     }
 
-    /// Adds a string, which is shorter than 4 GiB.
+    /// Appends a string, which must be shorter than 4 GiB.
     pub(crate) fn string(&mut self, string: &[u8]) {
         match u8::try_from(string.len()) {
             Ok(length @ 0..=0x3f) => self.put(&[0x80 | length], string),
@@ -246,7 +247,7 @@ impl Builder {
         self.elements.extend_from_slice(head);
         self.elements.extend_from_slice(content);
         let length = head.len() + content.len();
-        // Seven bits a byte, the highest first. All but the first have the eighth.
+        // Seven bits per byte, most significant first. The high bit is set in all bytes but the first.
         for place in (0..back_length_bytes(length)).rev() {
             let is_first = place + 1 == back_length_bytes(length);
             let bits = u8::try_from(length >> (7 * place) & 0x7f).unwrap_or_default();
@@ -257,7 +258,7 @@ impl Builder {
 
     pub(crate) fn finish(self) -> Vec<u8> {
         let bytes = u32::try_from(self.elements.len() + 7).unwrap_or(u32::MAX);
-        // With more nobody knows how many there are before he has counted them.
+        // The count saturates, which tells a reader to count the elements by traversal.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);
         [&bytes.to_le_bytes(), &count.to_le_bytes()[..], &self.elements, b"\xff"].concat()
     }

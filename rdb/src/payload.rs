@@ -1,14 +1,14 @@
-//! What `DUMP` answers: a type, a value, the version in two bytes, and the checksum of all that in eight.
+//! `DUMP` payloads: a type byte, a value, a two-byte RDB version, and an eight-byte checksum of all of these.
 
 use crate::encode::{self, VERSION};
 use crate::source::{CHECKSUM, Source};
 use crate::value::{self, Dialect};
 use crate::{Error, Value};
 
-/// Valkey counts its versions from here on.
+/// The first RDB version number used by Valkey's own formats.
 const VALKEY_VERSION_MIN: u16 = 80;
 
-/// What `DUMP` answers for a key that has `value`.
+/// Encodes `value` as a `DUMP` payload.
 pub fn dump(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode::put_value(&mut bytes, value);
@@ -18,10 +18,10 @@ pub fn dump(value: &Value) -> Vec<u8> {
     bytes
 }
 
-/// The value that `RESTORE` is to make of `payload`, which may take `bytes_max` of memory.
+/// Decodes a `RESTORE` payload. The value may use up to `bytes_max` of memory.
 ///
 /// # Errors
-/// [`Error::Checksum`] if these are not all the bytes of a `DUMP`.
+/// [`Error::Checksum`] if `payload` is not a complete, intact `DUMP` payload.
 pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     let (content, version) = split(payload)?;
     let (code, mut content) = content.split_first().ok_or(Error::Truncated)?;
@@ -30,7 +30,7 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("something follows the value")) }
 }
 
-/// The type and the value of a payload whose checksum is right, and its version.
+/// Verifies a payload's checksum. Returns its type byte and value as one slice, and its version.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
     let (summed, sum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (content, version) = summed.split_last_chunk().ok_or(Error::Checksum)?;

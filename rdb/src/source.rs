@@ -1,4 +1,4 @@
-//! Lengths, numbers and strings, taken off any reader.
+//! Reads RDB's primitive types (lengths, numbers and strings) from any reader.
 
 use std::io::Read;
 
@@ -9,12 +9,12 @@ use crate::{Error, lzf};
 
 pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// So much is taken for a string before any of it has arrived.
+/// Maximum preallocation for a string before its bytes have been read.
 const AHEAD_BYTES: u64 = 64 << 10;
-/// What an element of a collection takes beside its bytes.
+/// Accounted overhead of a collection element, in addition to its bytes.
 const ELEMENT_BYTES: u64 = 32;
 
-/// A length; or, in its place, how a string is written.
+/// A length, or the code of a special string encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Length {
     Plain(u64),
@@ -23,47 +23,47 @@ enum Length {
 
 pub(crate) struct Source<R> {
     input: R,
-    /// Of all that was read, if that is wanted.
+    /// The running checksum of the input, if enabled.
     sum: Option<Digest<'static, u64, Table<16>>>,
     value_bytes_max: u64,
-    /// What is left of that for the present value.
+    /// The part of `value_bytes_max` that remains for the current value.
     room: u64,
 }
 
 impl<R: Read> Source<R> {
-    /// Reads `input`, of which a value may take `value_bytes_max` in memory.
+    /// Reads from `input`. Each value may use up to `value_bytes_max` of memory.
     pub(crate) fn new(input: R, value_bytes_max: u64) -> Source<R> {
         Source { input, sum: None, value_bytes_max, room: value_bytes_max }
     }
 
-    /// Has the checksum made from here on.
+    /// Starts computing the checksum.
     pub(crate) fn begin_sum(&mut self) {
         self.sum = Some(CHECKSUM.digest());
     }
 
-    /// The checksum of all since [`Source::begin_sum`].
+    /// The checksum of the bytes read since [`Source::begin_sum`].
     pub(crate) fn end_sum(&mut self) -> u64 {
         self.sum.take().map_or(0, |sum| sum.finalize())
     }
 
-    /// What was not read yet.
+    /// Returns the unread input.
     pub(crate) fn into_input(self) -> R {
         self.input
     }
 
-    /// Another value begins.
+    /// Resets the memory limit for a new value.
     pub(crate) fn begin_value(&mut self) {
         self.room = self.value_bytes_max;
     }
 
-    /// Counts an element of `bytes` against the limit of the present value.
+    /// Counts an element of `bytes` against the current value's memory limit.
     pub(crate) fn spend(&mut self, bytes: u64) -> Result<(), Error> {
         let left = self.room.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_BYTES));
         self.room = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
         Ok(())
     }
 
-    /// An element of something packed, for itself.
+    /// Copies an element of a packed collection, counting it against the memory limit.
     pub(crate) fn own(&mut self, element: Packed<'_>) -> Result<Vec<u8>, Error> {
         let bytes = element.into_bytes();
         self.spend(bytes.len() as u64)?;
@@ -109,7 +109,7 @@ impl<R: Read> Source<R> {
         })
     }
 
-    /// A length, or any number.
+    /// Reads a length, or another number in the length encoding.
     pub(crate) fn length(&mut self) -> Result<u64, Error> {
         match self.any_length()? {
             Length::Plain(length) => Ok(length),
@@ -135,7 +135,7 @@ impl<R: Read> Source<R> {
         Ok(number.to_string().into_bytes())
     }
 
-    /// As many items as a length before them says.
+    /// Reads a length, followed by that many items.
     pub(crate) fn many<T>(
         &mut self,
         mut take: impl FnMut(&mut Source<R>) -> Result<T, Error>,

@@ -1,12 +1,12 @@
-//! Streams. Their entries are written in listpacks, about a hundred in each:
+//! The RDB encoding of streams. Entries are stored in listpacks of about a hundred each:
 //!
-//! | elements | |
+//! | elements | meaning |
 //! |---|---|
-//! | entries, deleted ones, *fields*, each field, 0 | the *master*: its fields are those of the first entry, its ID is the key of the listpack |
-//! | flags, time, number, … | an entry: its ID less the master's, then its values (flag 2: its fields are the master's), or how many fields and each with its value |
-//! | elements | of this entry; for those who go backwards |
+//! | entry count, deleted count, field count, each field, 0 | the *master entry*: it has the first entry's fields, and its ID is the listpack's key |
+//! | flags, time, sequence, … | an entry: its ID as a delta from the master's, then its values (flag 2: same fields as the master), or a field count and the field-value pairs |
+//! | element count | the number of elements in that entry, for backward traversal |
 //!
-//! Flag 1: the entry is deleted.
+//! Flag 1 marks a deleted entry.
 
 use std::io::Read;
 
@@ -17,31 +17,31 @@ use crate::{Error, encode};
 const DELETED: i64 = 1;
 const SAME_FIELDS: i64 = 2;
 
-/// So many entries and bytes Redis has in a listpack, unless it is told otherwise.
+/// Redis's default limits on the entries and bytes in one listpack.
 const NODE_ENTRIES_MAX: usize = 100;
 const NODE_BYTES_MAX: usize = 4096;
 
-/// Which version of the format a stream has: each has something more.
+/// The version of the stream encoding. Each extends the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
     One,
-    /// How many entries there ever were, and how many a group has read.
+    /// Adds the total number of entries ever added, and each group's read count.
     Two,
-    /// When a consumer has last got something.
+    /// Adds each consumer's active time.
     Three,
-    /// What producers have sent with a name of their own.
+    /// Adds the idempotency IDs of producers.
     Four,
-    /// What consumers have given back.
+    /// Adds the pending entries that consumers have released.
     Five,
 }
 
-/// A stream. IDs have the time in their upper 64 bits.
+/// A stream. Entry IDs have the time in their upper 64 bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stream {
-    /// By ID.
+    /// Sorted by ID.
     pub entries: Vec<StreamEntry>,
     pub last_id: u128,
-    /// The greatest ID that was deleted by its name, or 0.
+    /// The greatest ID that was deleted explicitly, or 0.
     pub deleted_id: u128,
     /// How many entries were ever added.
     pub added: u64,
@@ -51,7 +51,7 @@ pub struct Stream {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamEntry {
     pub id: u128,
-    /// Each field, and behind it its value.
+    /// Alternating fields and values.
     pub words: Vec<Vec<u8>>,
 }
 
@@ -59,32 +59,32 @@ pub struct StreamEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     pub name: Vec<u8>,
-    /// The last that was delivered.
+    /// The ID of the last delivered entry.
     pub last_id: u128,
-    /// How many entries it has read, if that is known.
+    /// The number of entries that the group has read, if known.
     pub read: Option<u64>,
     pub consumers: Vec<Consumer>,
-    /// What was delivered and not acknowledged, by ID.
+    /// The pending entries list (delivered but not acknowledged), sorted by ID.
     pub pending: Vec<Pending>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Consumer {
     pub name: Vec<u8>,
-    /// When it has last asked for something, as a Unix time in milliseconds.
+    /// The time of the consumer's last attempted read, as a Unix time in milliseconds.
     pub seen_ms: u64,
-    /// When it has last got something, if that is known.
+    /// The time of its last successful read, if known.
     pub active_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
     pub id: u128,
-    /// Which of the group's consumers has it.
+    /// The owning consumer, as an index into [`Group::consumers`].
     pub consumer: usize,
-    /// When it was delivered last, as a Unix time in milliseconds.
+    /// The time of the last delivery, as a Unix time in milliseconds.
     pub delivered_ms: u64,
-    /// How often.
+    /// The delivery count.
     pub count: u64,
 }
 
@@ -92,7 +92,7 @@ fn id(ms: u64, number: u64) -> u128 {
     u128::from(ms) << 64 | u128::from(number)
 }
 
-/// The time and the number of an ID.
+/// Splits an ID into its time and sequence number.
 fn parts(id: u128) -> (u64, u64) {
     let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or_default();
     (half(id >> 64), half(id))
@@ -132,7 +132,8 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
 }
 
 impl Stream {
-    /// How many entries there were up to `id`, as far as Redis 7.0 concludes that for a stream of an older version.
+    /// The number of entries up to `id`, in the cases where Redis 7.0 can infer it when loading an older
+    /// stream encoding.
     fn read_up_to(&self, id: u128) -> Option<u64> {
         match self.entries.first() {
             None => Some(0),
@@ -143,7 +144,7 @@ impl Stream {
     }
 }
 
-/// Passes over the names that Redis 8.6 knows entries by which it has got lately, so that it does not add them twice.
+/// Skips the idempotency IDs with which Redis 8.6 deduplicates recently added entries.
 fn skip_producers<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
     let (_seconds, _count_max) = (source.length()?, source.length()?);
     source.many(|source| {
@@ -174,7 +175,7 @@ fn read_entries<R: Read>(
         let flags = flags?.integer()?;
         let ms = master_ms.wrapping_add_signed(pack.expect()?.integer()?);
         let number = master_number.wrapping_add_signed(pack.expect()?.integer()?);
-        // An entry without fields takes memory, too.
+        // An entry without fields also uses memory.
         source.spend(0)?;
         let mut words = Vec::new();
         if flags & SAME_FIELDS != 0 {
@@ -219,7 +220,8 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
         }
     }
     if version >= Version::Five {
-        // In Redis 8.8 nobody has these. Here somebody must: he has had them for so long that others may claim them.
+        // In Redis 8.8 these released entries have no owner. Gyre requires one, so the first consumer gets
+        // them. They count as idle for long enough that others can claim them.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let known = pending.binary_search_by_key(&id, |pending| pending.id).ok();
@@ -243,7 +245,7 @@ fn put_id(out: &mut Vec<u8>, id: u128) {
     encode::put_length(out, number);
 }
 
-/// Appends `stream` in the second version, which is that of Redis 7.0.
+/// Appends `stream` in version two of the encoding, that of Redis 7.0.
 pub(crate) fn write(out: &mut Vec<u8>, stream: &Stream) {
     let nodes = nodes(&stream.entries);
     encode::put_length(out, nodes.len() as u64);
@@ -261,7 +263,7 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &Stream) {
     stream.groups.iter().for_each(|group| write_group(out, group));
 }
 
-/// The entries of each listpack.
+/// Splits `entries` into the groups that each form one listpack.
 fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     let (mut nodes, mut rest) = (Vec::new(), entries);
     while !rest.is_empty() {

@@ -1,4 +1,5 @@
-//! What several versions of Redis and Valkey have written (`testdata/make.py`), whole and damaged; and values on their way out and back.
+//! Tests with files from several versions of Redis and Valkey (`testdata/make.py`), both intact and
+//! corrupted, and round-trip tests of values.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8
     pairs.into_iter().map(|(one, other)| (one.to_string().into_bytes(), other)).collect()
 }
 
-/// What `make.py` writes, but for the stream. Sets, hashes and sorted sets are in order.
+/// The keys that `make.py` writes, except for the stream. Sets, hashes and sorted sets are sorted.
 fn expected() -> Vec<(&'static str, Value)> {
     let text = |text: &str| Value::String(text.into());
     let repeated: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
@@ -155,7 +156,7 @@ fn a_file_is_written_as_it_was_read() {
     }
 }
 
-/// When a consumer has last got something is not written.
+/// Clears the consumers' active times, which the encoder does not write.
 fn without_activity(mut item: Item) -> Item {
     if let Item::Entry(Entry { value: Ok(Value::Stream(stream)), .. }) = &mut item {
         let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
@@ -216,7 +217,8 @@ fn what_has_no_counterpart_is_named_and_passed_over() {
 
 #[test]
 fn no_value_takes_more_memory_than_allowed() {
-    // A string of 200 MiB in 16 bytes; a list that says it has four billion elements; one with many small ones.
+    // A 200 MiB string in 16 bytes of input, a list that announces four billion elements, and a list of many
+    // small elements.
     let mut many = vec![1, 0x80, 0, 1, 0, 0];
     many.extend([0; 1 << 16]);
     for content in
@@ -245,7 +247,7 @@ fn seal(content: &[u8]) -> Vec<u8> {
 
 #[test]
 fn payloads_are_checked() {
-    // What Redis 5 answers for a key that is "10".
+    // Redis 5's `DUMP` payload for the string "10".
     let payload = b"\x00\xc0\n\t\x00\xbem\x06\x89Z(\x00\n";
     assert_eq!(restore(payload, MEMORY).unwrap(), Value::String(b"10".to_vec()));
     for end in 0..payload.len() {
@@ -320,7 +322,8 @@ proptest! {
         if let Ok(file) = File::open(&bytes[..], MEMORY) {
             file.for_each(drop);
         }
-        // Most bytes of a file are in few keys, and the first error ends it: each value by itself.
+        // A few keys hold most of a file's bytes, and the first error ends the file, so also corrupt each
+        // value separately.
         for item in File::open(FILES[file].1, MEMORY).unwrap() {
             let Item::Entry(Entry { value: Ok(value), .. }) = item.unwrap() else { continue };
             let mut content = dump(&value);

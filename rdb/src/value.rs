@@ -1,4 +1,4 @@
-//! Reading a value, in any of the forms that Redis has had.
+//! Decodes a value in any of the RDB encodings that Redis has used.
 
 use std::io::Read;
 
@@ -9,14 +9,14 @@ use crate::{Error, Unsupported, Value};
 
 const DAMAGED: Error = Error::Malformed("a collection");
 
-/// Who has written the bytes. Their newer types share numbers.
+/// The server that wrote the input. Redis and Valkey use the same type codes for different newer types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Redis,
     Valkey,
 }
 
-/// A value of the type `code`, or what it is if there is nothing like it here.
+/// Decodes a value of type `code`. The inner error describes a value that was skipped as unsupported.
 pub(crate) fn read<R: Read>(
     source: &mut Source<R>,
     code: u8,
@@ -58,7 +58,7 @@ pub(crate) fn read<R: Read>(
     }))
 }
 
-/// A score as text behind its length; three lengths say what is no number.
+/// Reads a score as length-prefixed text. Three special lengths denote NaN and the two infinities.
 fn text_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     match source.byte()? {
         253 => score(b"nan"),
@@ -81,7 +81,7 @@ fn elements<R: Read>(source: &mut Source<R>, form: Form) -> Result<Vec<Vec<u8>>,
     Pack::new(form, &packed)?.map(|element| source.own(element?)).collect()
 }
 
-/// A part of a list: an element, or several packed.
+/// Reads a quicklist node: a single plain element, or a listpack.
 fn node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
     match source.length()? {
         1 => Ok(vec![source.string()?]),
@@ -90,12 +90,12 @@ fn node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
     }
 }
 
-/// The elements of all parts of a list.
+/// Concatenates the elements of all quicklist nodes.
 fn flat(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     parts.into_iter().flatten().collect()
 }
 
-/// What `make` makes of each two elements.
+/// Reads a packed collection as pairs, converting the second element of each with `make`.
 fn pairs<R: Read, T>(
     source: &mut Source<R>,
     form: Form,
@@ -120,7 +120,7 @@ fn sorted_set<R: Read>(source: &mut Source<R>, form: Form) -> Result<Value, Erro
 /// A field, its value, and whether it expires.
 type ExpiringField = (Vec<u8>, Vec<u8>, bool);
 
-/// A hash of Redis 7.4 that may have fields which expire.
+/// Reads a Redis 7.4 hash, which may have per-field expiry.
 fn expiring<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<ExpiringField>, Error> {
     let _soonest: [u8; 8] = source.array()?;
     if code == 24 {
@@ -145,10 +145,10 @@ fn without_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
     Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))
 }
 
-/// Passes over what a module has written. Answers its name.
+/// Skips the data of a module, and returns the module's name.
 pub(crate) fn module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    // Nine letters of six bits, and a version of ten.
+    // The module ID is nine 6-bit characters and a 10-bit version.
     let id = source.length()?;
     let letter = |place: u32| {
         let letter = usize::try_from(id >> (10 + 6 * place) & 0x3f).ok().and_then(|index| LETTERS.get(index));

@@ -1,9 +1,9 @@
-//! Claims about [`Parser`](super::Parser).
+//! Tests of [`Parser`](super::Parser).
 
 use super::{Limits, Parsed, Parser, Stage, integer};
 use crate::error::ProtocolError;
 
-/// The arguments of the one request in `bytes`, and how much of them it takes.
+/// The arguments of the first request in `bytes`, and the number of bytes consumed.
 fn request(bytes: &[u8]) -> (Vec<Vec<u8>>, usize) {
     let mut parser = Parser::new();
     match parser.parse(bytes, &Limits::DEFAULT) {
@@ -66,7 +66,7 @@ fn an_incomplete_argument_says_how_much_is_missing() {
     assert_eq!(result(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { wanted: 3 }));
 }
 
-/// What the parser says to `first`, overwritten with `junk` after it was parsed, and `rest`.
+/// Parses `first`, overwrites it with `junk`, appends `rest`, and returns the result of parsing again.
 fn after_overwriting(first: &[u8], junk: u8, rest: &[u8]) -> Result<Parsed, ProtocolError> {
     let mut parser = Parser::new();
     assert!(matches!(parser.parse(first, &Limits::DEFAULT), Ok(Parsed::Incomplete { .. })));
@@ -79,7 +79,7 @@ fn what_was_scanned_once_is_not_looked_at_again() {
         after_overwriting(b"*2\r\n$3\r\nGET\r\n$5\r\nab", b'?', b"cde\r\n"),
         Ok(Parsed::Request { consumed: 24 })
     );
-    // A line end among the bytes that were scanned would end the line too early.
+    // Rescanning would find a line end in the overwritten bytes, and end the line too early.
     assert_eq!(after_overwriting(b"SET k v", b'\n', b"w"), Ok(Parsed::Incomplete { wanted: 1 }));
     assert_eq!(after_overwriting(b"*000000", b'\r', b"0"), Ok(Parsed::Incomplete { wanted: 1 }));
     let argument = after_overwriting(b"*1\r\n", b'\r', b"$1\r\nx\r\n");
@@ -129,7 +129,7 @@ fn a_web_browser_is_told_apart_before_its_body_is_read() {
     for line in ["POST / HTTP/1.1\r\n", "Host: localhost:6379\r\n", "FLUSHALL / HTTP/1.1\r\n"] {
         assert_eq!(result(line.as_bytes()), Err(ProtocolError::Http), "{line}");
     }
-    // Of a request in the protocol, which no page can send, the words are only data.
+    // In a RESP array, which a web page cannot send, the same strings are ordinary data.
     assert_eq!(request(b"*2\r\n$4\r\nECHO\r\n$4\r\nPOST\r\n").1, 24);
 }
 
