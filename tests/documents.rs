@@ -1,14 +1,15 @@
-//! What documents name exists: the pages, headings and files that they link to, places in the code, and metrics.
+//! Checks that everything the documentation references exists: linked pages, headings and files, source
+//! paths, and metrics.
 #![allow(clippy::unwrap_used, reason = "a bad checkout fails the test")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Never looked into, beside what begins with a dot.
+/// Directories that are not searched, in addition to hidden ones.
 const SKIPPED_DIRECTORIES: &[&str] = &["target", "node_modules"];
-/// Where code is.
+/// The source directories.
 const SOURCES: &[&str] = &["protocol", "storage", "cluster", "src", "tests", "benches", "compat", "scripts"];
-/// Names that begin like metrics.
+/// Crate names, which have the same prefix as metrics.
 const CRATES: &[&str] = &["gyre_cluster", "gyre_protocol", "gyre_simulation", "gyre_storage"];
 
 #[test]
@@ -52,7 +53,8 @@ fn metrics_are_exported() {
     assert!(unknown.is_empty(), "\n{}", unknown.join("\n"));
 }
 
-/// Whether `link`, which stands on `page`, leads to a file, and to a heading if it names one. Other sites are not asked.
+/// Whether `link` on `page` points to an existing file, and to an existing heading if it has a fragment.
+/// External links are not checked.
 fn exists(page: &Path, link: &str) -> bool {
     if link.contains("://") {
         return true;
@@ -68,7 +70,7 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link)
 }
 
-/// The headings, as links name them: without punctuation, in lower case, with dashes for spaces.
+/// The heading anchors: lowercase, without punctuation, and with dashes for spaces.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     let is_kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     text.lines().filter(|line| line.starts_with('#')).map(move |line| {
@@ -77,7 +79,7 @@ fn headings(text: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// What stands in backticks and is a path into the sources. A module may be named without its `.rs`.
+/// The source paths that appear in backticks. A module path may omit `.rs`.
 fn places(text: &str) -> impl Iterator<Item = &str> {
     let is_of_a_path = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-');
     let is_place = move |code: &&str| {
@@ -88,7 +90,7 @@ fn places(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2).filter(is_place)
 }
 
-/// The words that name metrics.
+/// The metric names in `text`.
 fn metrics(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("gyre_"))
 }
@@ -108,7 +110,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The checkout that this is run in, which need not be the one it was compiled in.
+/// The checkout that the test runs in, which may differ from the one it was compiled in.
 fn root() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }

@@ -1,4 +1,4 @@
-//! What a fresh machine is told.
+//! The messages that the setup script prints on a fresh machine.
 #![allow(clippy::unwrap_used, reason = "what does not hold fails the test")]
 
 use std::env;

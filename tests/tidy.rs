@@ -1,9 +1,12 @@
-//! House rules that neither Cargo nor clippy can see; each breach is reported as `file:line: what`.
+//! Project rules that neither Cargo nor clippy can check. Each violation is reported as `file:line: what`.
 //!
-//! - The cores (`protocol`, `storage` but for RocksDB, `cluster`) take the time and everything else from outside: no
-//!   task, socket, thread, clock, file, environment, randomness or printing. Their tests may use what they need.
-//! - Crates depend in one direction, and so do the modules within `src/` and `cluster/`.
-//! - Every file begins with a module doc, has one concern (600 lines at most), and leaves nothing to do later.
+//! - The cores (`protocol`, `storage` except for RocksDB, `cluster`) receive the time and all other inputs
+//!   from their caller. They use no task, socket, thread, clock, file, environment, randomness or printing.
+//!   Their tests are exempt.
+//! - Dependencies between crates point one way, and so do those between the modules within `src/` and
+//!   `cluster/`.
+//! - Every file starts with a module doc, has one concern (at most 600 lines), and contains no marker of
+//!   unfinished work.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a breach or a bad checkout fails the test")]
 
 use std::collections::BTreeSet;
@@ -14,14 +17,14 @@ use std::path::{Path, PathBuf};
 /// Sources of the pure cores, and of the simulation, which must be a function of its seed.
 const CORES: &[&str] =
     &["protocol/src", "storage/src", "rdb/src", "collections/src", "cluster/src", "tests/simulation/src"];
-/// What in them is a shell: it talks to the disk, or runs seeds on threads and shows what came of them.
+/// The shells within those directories: they access the disk, or run seeds on threads and print the results.
 const SHELLS_IN_CORES: &[&str] = &[
     "storage/src/engine/rocks.rs",
     "storage/src/engine/rocks",
     "tests/simulation/src/main.rs",
     "tests/simulation/src/runner.rs",
 ];
-/// All sources.
+/// All source directories.
 const SOURCES: &[&str] = &[
     "protocol",
     "storage",
@@ -35,14 +38,14 @@ const SOURCES: &[&str] = &[
     "compat/rust",
     "scripts",
 ];
-/// Never looked into.
+/// Directories that are not searched.
 const SKIPPED_DIRECTORIES: &[&str] = &["target", "node_modules", ".venv"];
 
 const LINES_MAX: usize = 600;
-/// Longer files, and why.
+/// Files that may exceed the line limit, each with its reason.
 const LONG_FILES: &[(&str, &str)] = &[];
 
-/// Names that a core must not use, wherever they stand.
+/// Identifiers that a core must not use in any position.
 const FORBIDDEN_NAMES: &[(&str, &str)] = &[
     ("tokio", "a core knows no tasks"),
     ("Instant", "a core is told the time"),
@@ -64,7 +67,7 @@ const FORBIDDEN_MODULES: &[(&str, &str)] = &[
     ("env", "a core is told its settings"),
     ("process", "a core does not know the process"),
 ];
-/// Crate and what its manifest must not mention.
+/// For each crate, the text that its manifest must not contain.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("protocol", &["gyre-storage", "gyre-cluster", "tokio", "rand ="]),
     ("storage", &["gyre-protocol", "gyre-cluster", "tokio"]),
@@ -75,7 +78,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("tests/simulation", &["gyre-protocol", "tokio", "rand ="]),
 ];
 
-/// The modules of `src/`, in the order in which they know each other: none knows one of a later row.
+/// The modules of `src/` in dependency order: no module may depend on one in a later row.
 const ORDER: &[&[&str]] = &[
     &["config"],
     &["error", "files", "identity", "logging", "net", "tls"],
@@ -86,7 +89,7 @@ const ORDER: &[&[&str]] = &[
     &["operator"],
     &["accept", "server"],
 ];
-/// Crates whose modules do not know each other in circles, whatever their order.
+/// Crates whose modules must have no dependency cycles, in any order.
 const WITHOUT_CIRCLES: &[&str] = &["cluster/src", "protocol/src", "src"];
 
 #[test]
@@ -174,7 +177,7 @@ fn exceptions_are_still_needed() {
     }
 }
 
-/// That one top-level module of a crate names another, and where.
+/// A dependency of one top-level module on another, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Known {
     by: String,
@@ -182,7 +185,7 @@ struct Known {
     place: String,
 }
 
-/// What the modules below `source` know of each other. Tests may know everything.
+/// The dependencies between the modules under `source`. Tests are exempt.
 fn known_modules(source: &str) -> Vec<Known> {
     let files: Vec<PathBuf> =
         rust_files(&root().join(source)).into_iter().filter(|file| !is_test_file(file)).collect();
@@ -203,7 +206,7 @@ fn known_modules(source: &str) -> Vec<Known> {
     all
 }
 
-/// What `code` names as `crate::name`, with the lines.
+/// The names that `code` references as `crate::name`, with their line numbers.
 fn named_in_crate(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (line, text) in code.lines().enumerate() {
@@ -219,7 +222,8 @@ fn named_in_crate(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// What is left when those that know nobody are taken away, again and again.
+/// The dependencies that lead into a cycle: those that remain after repeatedly removing modules without
+/// dependencies.
 fn circles(mut known: Vec<Known>) -> Vec<Known> {
     loop {
         let before = known.len();
@@ -231,7 +235,8 @@ fn circles(mut known: Vec<Known>) -> Vec<Known> {
     }
 }
 
-/// Breaches of the purity of a core: line and what. Comments, strings and tests are taken out before.
+/// Violations of core purity, as line number and message. Comments, strings and tests must already be removed
+/// from `code`.
 fn impurities(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (line, text) in code.lines().enumerate() {
@@ -249,7 +254,7 @@ fn impurities(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Breaches of the shape of a file: line and what.
+/// Violations of the file rules, as line number and message.
 fn shape(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     if !text.starts_with("//!") {
@@ -259,7 +264,7 @@ fn shape(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     if lines > LINES_MAX && !may_be_long {
         found.push((lines, format!("{lines} lines, more than {LINES_MAX}: what second thing lives here?")));
     }
-    // In two halves, so that this file does not find itself.
+    // Split in two, so that this file does not match its own rule.
     let unfinished =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {
@@ -289,7 +294,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-/// `text` with every comment and the inside of every literal blanked; lines stay where they are.
+/// `text` with all comments and the contents of all literals blanked. Line numbers are preserved.
 fn without_comments_and_strings(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -324,7 +329,7 @@ fn block_comment_end(chars: &[char], from: usize) -> usize {
         .map_or(chars.len(), |at| at + 1)
 }
 
-/// The end of the string whose inside begins at `from`.
+/// The end of the string literal whose contents start at `from`.
 fn string_end(chars: &[char], from: usize) -> usize {
     let mut at = from;
     while at < chars.len() && chars[at] != '"' {
@@ -373,7 +378,7 @@ fn without_tests(code: &str) -> String {
     out + rest
 }
 
-/// Where the first item of `code` ends: at its `;`, or at the brace that closes its first.
+/// The end of the first item in `code`: its `;`, or the brace that matches its first opening brace.
 fn item_end(code: &str) -> usize {
     let mut depth = 0;
     for (at, c) in code.char_indices() {
@@ -388,7 +393,7 @@ fn item_end(code: &str) -> usize {
     code.len()
 }
 
-/// Whether `file` is a module that its parent declares under `#[cfg(test)]`, or lies in one.
+/// Whether `file` is, or is inside, a module that its parent declares under `#[cfg(test)]`.
 fn is_test_file(file: &Path) -> bool {
     let mut at = file.to_path_buf();
     while let (Some(dir), Some(name)) = (at.parent(), at.file_stem().and_then(|stem| stem.to_str())) {
@@ -410,8 +415,8 @@ fn is_test_file(file: &Path) -> bool {
     false
 }
 
-/// The checkout that this is run in: with a target directory shared between checkouts, the program may have been built
-/// from another.
+/// The checkout that the test runs in. If checkouts share a target directory, the binary may have been built
+/// from another one.
 fn root() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from)
 }
@@ -420,7 +425,7 @@ fn relative(file: &Path) -> String {
     file.strip_prefix(root()).unwrap_or(file).display().to_string()
 }
 
-/// All `.rs` files below `dir`, in order.
+/// All `.rs` files under `dir`, sorted.
 fn rust_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -437,7 +442,7 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 mod the_rules_themselves {
-    //! A rule that finds nothing must be one that could.
+    //! Tests that each rule detects violations, so that a clean result is meaningful.
     use super::*;
 
     fn lines_found(code: &str) -> Vec<usize> {

@@ -1,4 +1,5 @@
-//! Any bytes as contexts of one key, also with a check that is right: a context has one token, and the key stays readable.
+//! Fuzzes the causal contexts of one key, including forged ones with a valid checksum. Each context must have
+//! exactly one token, and the key must stay readable.
 #![no_main]
 
 use gyre_cluster::modify::Modify;

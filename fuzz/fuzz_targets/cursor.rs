@@ -1,4 +1,5 @@
-//! Any words as cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`: a scan of elements moves on or ends.
+//! Fuzzes the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`. An element scan must advance or
+//! end.
 #![no_main]
 
 use std::hint::black_box;
@@ -10,7 +11,7 @@ use gyre_fuzz::client::commands::options::{parse_cursor, parse_scan};
 use gyre_fuzz::{Key, words};
 use libfuzzer_sys::fuzz_target;
 
-/// Each with more elements than are told at once, and the command that scans it.
+/// Pairs of a scan command and a key with more elements than fit in one reply.
 static KEYS: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
     let numbers: Vec<String> = (0..300).map(|number| number.to_string()).collect();
     [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add, scan)| {

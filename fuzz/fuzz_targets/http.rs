@@ -1,4 +1,5 @@
-//! Any target and headers that hyper lets through: the first line is the target, each other one the value of a header.
+//! Fuzzes the HTTP request targets and headers that hyper accepts. The first input line is the target, and
+//! each further line is a header value.
 #![no_main]
 
 use std::hint::black_box;

@@ -1,4 +1,5 @@
-//! Any bytes on a link, cut anywhere: they prove no secret, and make the same frames as the whole.
+//! Fuzzes the bytes on a peer link. They must never authenticate, and must decode to the same frames however
+//! they are split.
 #![no_main]
 
 use gyre_cluster::frame::{FrameError, FrameLimits, Reassembler};
@@ -23,7 +24,7 @@ fn greet<'p>(mut handshake: Handshake, pieces: impl Iterator<Item = &'p [u8]>) {
     }
 }
 
-/// All messages in `pieces`, and what ended them.
+/// The messages in `pieces`, and the error that ended them, if any.
 fn frames<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
     let mut reassembler = Reassembler::new(FrameLimits::default());
     let (mut buffer, mut messages) = (Vec::new(), Vec::new());
@@ -54,7 +55,8 @@ fuzz_target!(|input: &[u8]| {
         age_ms: 1,
         versions: (1, 1),
     };
-    // The fuzzer sees what is compared, and would learn a proof that stays the same.
+    // Derive the secret from the input, because the fuzzer observes comparisons and would learn a constant
+    // proof.
     let secret = Secret([b"secret", input].concat());
     greet(Handshake::accept(&own, 2, &secret, [1; 32]), pieces());
     greet(Handshake::dial(&own, 1, &secret, [1; 32], &mut Vec::new()), pieces());

@@ -1,4 +1,5 @@
-//! Any bytes as messages of a peer, with what is inside them: what is read can be passed on, and topologies merge.
+//! Fuzzes peer messages and their nested payloads. Whatever decodes must re-encode to valid bytes, and so
+//! must merged topologies.
 #![no_main]
 
 use gyre_cluster::channels::{Answer, Step};
@@ -12,7 +13,7 @@ use gyre_cluster::topology::Topology;
 use gyre_cluster::transaction;
 use libfuzzer_sys::fuzz_target;
 
-/// If `decode` takes `bytes`, it takes what `encode` makes of that, too.
+/// Asserts that, if `bytes` decode, the re-encoded result also decodes.
 macro_rules! passes_on {
     ($bytes:expr, $decode:expr, $encode:expr) => {
         if let Ok(read) = $decode($bytes) {

@@ -1,4 +1,5 @@
-//! Any rows, records and changes that peers send of one key: they are merged, compared and read.
+//! Fuzzes the rows, records and read-modify-writes that peers send for one key, by merging, comparing and
+//! reading them.
 #![no_main]
 
 use std::hint::black_box;

@@ -1,4 +1,4 @@
-//! Any bytes, cut anywhere: the parser answers the same as on the whole, and never panics.
+//! Fuzzes the RESP parser. It must never panic, and must give the same result however the input is split.
 #![no_main]
 
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};
@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 const LIMITS: Limits =
     Limits { bulk_bytes_max: 4096, arguments_max: 64, inline_bytes_max: 256, ..Limits::DEFAULT };
 
-/// All requests in `pieces`, and what ended them.
+/// The requests in `pieces`, and the error that ended them, if any.
 fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
     let (mut parser, mut buffer, mut requests) = (Parser::new(), Vec::new(), Vec::new());
     for piece in pieces {

@@ -1,4 +1,5 @@
-//! Any bytes as a file to import, or as the payload of `RESTORE` with its checksum right; then any commands on that key.
+//! Fuzzes import files and `RESTORE` payloads with a valid checksum, then runs arbitrary commands on the
+//! restored key.
 #![no_main]
 
 use std::hint::black_box;
@@ -26,7 +27,8 @@ fuzz_target!(|input: &[u8]| {
     }
     for words in parts.map(words) {
         let name = String::from_utf8_lossy(words[0]).to_ascii_lowercase();
-        // No client can ask for the first; the second may answer 256 MiB, which would take all the fuzzer's time.
+        // Clients cannot call the internal `gyre.*` commands. The random-element commands may reply with 256
+        // MiB, which would take all the fuzzer's time.
         if !name.starts_with("gyre.") && !name.contains("rand") {
             key.run(words[0], &words[1..]);
         }

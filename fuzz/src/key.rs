@@ -1,4 +1,4 @@
-//! One key, changed and read as a node would.
+//! A single key that fuzz targets modify and read as a node would.
 
 use std::hint::black_box;
 
@@ -12,16 +12,17 @@ use gyre_storage::{CHUNK_BYTES, Hlc, KeyRef, Kind, Place, Record, UnixMillis, Ve
 pub const KEY: &[u8] = b"key";
 pub const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 const ACTOR: u64 = 7;
-/// A few bytes make a string of gigabytes, as they may. That is not put together.
+/// A few input bytes can legitimately create a string of gigabytes. Strings above this size are not
+/// materialized.
 const STRING_BYTES_MAX: usize = 1 << 16;
 
 #[derive(Clone, Default)]
 pub struct Key(pub Record);
 
 impl Key {
-    /// Does `modify` as the key's leader; `None` if it is refused.
+    /// Applies `modify` as the key's primary. Returns `None` if it is rejected.
     pub fn modify(&mut self, modify: &Modify<'_>) -> Option<ModifyReply> {
-        // Counters and siblings are written as a whole, however long these make them.
+        // A counter or sibling value is rewritten in full, however long these commands make it.
         let may_grow =
             matches!(modify, Modify::SetRange { .. } | Modify::SetBit { .. } | Modify::BitField { .. });
         let is_whole = || self.0.text(NOW).is_none() && (self.0.is_live(NOW) || self.0.has_siblings());
@@ -40,14 +41,14 @@ impl Key {
         Some(change.reply)
     }
 
-    /// Runs a command of collections.
+    /// Runs a collection command.
     pub fn run(&mut self, name: &[u8], arguments: &[&[u8]]) -> Option<ModifyReply> {
         let mut commands = Vec::new();
         put_command(&mut commands, name, arguments.iter().copied());
         self.modify(&Modify::Run { commands: &commands })
     }
 
-    /// Reads it in the ways of clients, replicas and purging.
+    /// Exercises the read paths of clients, replicas and tombstone GC.
     pub fn read(&self) {
         let record = &self.0;
         let newest = record.newest_version();

@@ -1,10 +1,11 @@
-//! What the targets share: a key to do things to, and those files of the server that read bytes of clients.
+//! Shared code of the fuzz targets: a test key, and the server modules that parse client input.
 
 mod key;
 
 pub use key::{KEY, Key, NOW};
 
-/// The server's own files, under the names they have there: all of it would need RocksDB.
+/// Selected server source files, under their original module paths. Depending on the whole server would
+/// require RocksDB.
 #[path = "../../src/client"]
 pub mod client {
     pub mod acl {
@@ -27,11 +28,11 @@ pub mod client {
     }
 }
 
-/// Stands between the parts of an input. Unlike a length it stays right when the fuzzer inserts bytes.
+/// Separates the parts of an input. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
 const BETWEEN: &[u8] = b"\n--\n";
 const PARTS_MAX: usize = 16;
 
-/// The parts of an input: one at least.
+/// Splits an input into its parts, of which there is at least one.
 pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     let next = move || {
@@ -43,7 +44,7 @@ pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(next).take(PARTS_MAX)
 }
 
-/// The words of a command.
+/// Splits a command line into its arguments.
 pub fn words(line: &[u8]) -> Vec<&[u8]> {
     line.split(|byte| *byte == b' ').collect()
 }

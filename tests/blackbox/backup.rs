@@ -1,4 +1,4 @@
-//! Backups of a cluster that runs: they outlive all of its nodes, and bring nothing back that was deleted.
+//! Online backups: a backup survives the loss of all nodes, and a restore does not resurrect deleted keys.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -14,7 +14,7 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 const KEYS: usize = 1_500;
 const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
-/// What `gyre WORDS DIR` prints, or its error.
+/// Runs `gyre WORDS DIR`. Returns its output, as an error if it fails.
 fn gyre(cluster: &Cluster, words: &str, dir: &Path) -> Result<String, String> {
     let words: Vec<&str> = words.split(' ').chain(dir.to_str()).collect();
     let output = cluster.nodes[0].operate(&words);
@@ -22,7 +22,7 @@ fn gyre(cluster: &Cluster, words: &str, dir: &Path) -> Result<String, String> {
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-/// Takes a backup, and answers where it is.
+/// Takes a backup and returns its path.
 fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
     gyre(cluster, "backup", dir).unwrap().split_once(": ").unwrap().0.into()
 }
@@ -33,7 +33,7 @@ fn assert_refused(result: Result<String, String>, why: &str) {
     assert!(error.contains(why), "{error}");
 }
 
-/// The replies to commands with semicolons between them, none of which may fail.
+/// Runs semicolon-separated commands and returns their replies. Panics if a command fails.
 fn run(client: &mut Client, lines: &str) -> Vec<Reply> {
     let lines: Vec<String> = lines.split(';').map(|line| line.trim().to_string()).collect();
     let replies = client.pipeline(&lines);
@@ -45,14 +45,15 @@ fn numbered(count: usize, word: impl Fn(usize) -> String, between: &str) -> Stri
     (0..count).map(word).collect::<Vec<_>>().join(between)
 }
 
-/// All tables in a backup.
+/// Lists the SST files in a backup.
 fn tables(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let files = paths.flat_map(|path| if path.is_dir() { tables(&path) } else { vec![path] });
     files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
 }
 
-/// Keys of all kinds. Hash, list and stream are restored in several pieces.
+/// Writes keys of every type. The hash, the list and the stream are large enough to be restored in several
+/// chunks.
 fn fill(client: &mut Client) {
     run(client, "SET flushed 1; FLUSHALL");
     run(client, &numbered(KEYS, |n| format!("SET key:{n} {n}"), ";"));
@@ -223,7 +224,8 @@ fn damage_that_looks_like_the_end_of_a_log_is_found() {
     let table = tables(&back_up(&cluster, dir.path())).remove(0);
     let log = table.with_file_name(fs::read_to_string(table.with_file_name("CURRENT")).unwrap().trim());
     let mut bytes = fs::read(&log).unwrap();
-    // A record has a sum of four bytes, a length of two, and a kind. The last is made longer than the file.
+    // A log record's header is a 4-byte checksum, a 2-byte length and a type. Make the last record extend
+    // past the end of the file.
     let next = |at: &usize| {
         let end = at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
         (end < bytes.len()).then_some(end)

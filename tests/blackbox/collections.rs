@@ -1,4 +1,5 @@
-//! Hashes, sets, sorted sets and lists, through all nodes. That each command answers as in Redis is the work of `compat/`.
+//! Hashes, sets, sorted sets and lists, accessed through every node. `compat/` checks that each command
+//! replies as Redis does.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -51,7 +52,7 @@ fn a_collection_is_one_on_all_nodes_and_after_a_restart() {
     }
 }
 
-/// Of four nodes one has no copy of it: the leader answers for it.
+/// One of the four nodes is not a replica of the key, so the primary serves its reads.
 #[test]
 fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
     const FIELDS: usize = 5_000;
@@ -83,7 +84,7 @@ fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
     }
 }
 
-/// A thread that may wait for the disk stores them.
+/// Large writes are committed by a background thread that may block on disk I/O.
 #[test]
 fn large_changes_of_a_collection_keep_it_one() {
     const NUMBER: usize = 10_000;
@@ -173,7 +174,8 @@ fn a_node_that_was_down_hears_of_each_element() {
     });
 }
 
-/// What names its elements does not wait until all of a large collection is in memory; whatever else does.
+/// Commands on named elements do not wait for a large collection to be loaded into memory. All other commands
+/// do.
 #[test]
 fn a_large_collection_is_used_at_once_after_a_restart() {
     let mut cluster = Cluster::start(3);
@@ -206,8 +208,8 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
     assert_eq!(client.run("ZCARD board"), Reply::Integer(0));
 }
 
-/// Found by channels_redis: a change was tried for ever, as parts that differ only in whether there is more cannot be made equal.
-/// Such a read is begun anew, when the connection is in another database already.
+/// A read of an uncached large collection is retried after the connection has already selected another
+/// database.
 #[test]
 fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_database() {
     let mut cluster = Cluster::start(1);
@@ -224,10 +226,11 @@ fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_data
 
 #[test]
 fn a_node_that_has_missed_how_a_large_set_was_emptied_neither_shows_it_nor_holds_up_changes() {
-    // Neither hints nor repair.
+    // Found by `channels_redis`: an RMW retried forever, because read repair cannot reconcile projections
+    // that differ only in whether more elements follow. Hints and anti-entropy are disabled.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
     let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
-    // Of so many keys it leads some.
+    // With this many keys, the stale node is the primary of some.
     let (keys, mut client) = (0..24, cluster.client(0));
     client.run("CONSISTENCY ALL");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));

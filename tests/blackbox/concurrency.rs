@@ -1,4 +1,4 @@
-//! Many clients at once, through all nodes: what must be exact, and what must be exclusive.
+//! Concurrent clients on all nodes: counters are exact, and conditional writes are mutually exclusive.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -22,7 +22,7 @@ fn concurrent_increments_through_all_nodes_all_count_once() {
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&expected.to_string()));
     }
-    // While the ring is stable each value is handed out once: they may serve as ids.
+    // While the ring is stable, `INCR` returns each value once, so the values can serve as IDs.
     let distinct: BTreeSet<i64> = replies.iter().copied().collect();
     assert_eq!((distinct.len(), distinct.last().copied()), (expected, i64::try_from(expected).ok()));
 }
@@ -50,7 +50,7 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
                 }
             });
         }
-        // In the middle of it, whenever that is.
+        // Kill the node mid-run, however fast the machine is.
         while acknowledged.load(Ordering::Relaxed) < 3 * 100 {
             thread::yield_now();
         }
@@ -152,7 +152,8 @@ fn a_pipeline_answers_in_order_with_each_key_in_order() {
     }
 }
 
-/// With five nodes the one that takes the later write is often no replica of the key, and knows nothing of the earlier one.
+/// With five nodes, the coordinator of the later write is often not a replica of the key and has not seen the
+/// earlier write.
 #[test]
 fn a_write_replaces_what_was_acknowledged_before_it_through_any_node() {
     let cluster = Cluster::start(5);

@@ -1,4 +1,4 @@
-//! Copies of data directories: beside the original, in its place, and as a cluster of their own.
+//! Cloned data directories: started alongside the original, in place of it, or as a separate cluster.
 
 use tempfile::TempDir;
 
@@ -12,7 +12,7 @@ fn write(client: &mut Client, value: &str) {
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
 }
 
-/// What the keys hold, as far as they do not hold `value`.
+/// Returns the keys whose value is not `value`, with their replies.
 fn others(client: &mut Client, value: &str) -> Vec<(usize, Reply)> {
     let lines: Vec<String> = (0..KEYS).map(|key| format!("GET key:{key}")).collect();
     let replies = client.pipeline(&lines).into_iter().enumerate();
@@ -23,7 +23,7 @@ fn incarnation(client: &mut Client) -> i64 {
     client.status("incarnation").parse().unwrap()
 }
 
-/// A copy of every node's directory, with ports of their own.
+/// Clones every node's data directory. The clones get their own ports.
 fn copies(nodes: &[Node]) -> (TempDir, Vec<Node>) {
     let dir = tempfile::tempdir().unwrap();
     let copies = nodes.iter().enumerate().map(|(index, node)| node.copy(dir.path(), &format!("copy{index}")));
@@ -31,7 +31,7 @@ fn copies(nodes: &[Node]) -> (TempDir, Vec<Node>) {
     (dir, copies)
 }
 
-/// It is told to end, says why, and leaves no doubt by its exit code.
+/// Asserts that the node is fenced off: it logs the reason and exits with a failure status.
 fn assert_refused(node: &mut Node) {
     assert!(!node.wait_end().success());
     let log = node.log();
@@ -51,14 +51,14 @@ fn copies_of_a_whole_cluster_do_not_touch_it() {
     }
     cluster.wait_formed();
 
-    // Their seeds are their own; the others' addresses are on their disks.
+    // The clones use each other as seeds, but their disks hold the original nodes' addresses.
     let seeds = seeds(&copies);
     for copy in &mut copies {
         copy.start(&["--seeds", &seeds]);
     }
     for copy in &mut copies {
         while copy.is_running() {
-            // Whatever comes of it.
+            // The outcome does not matter.
             let flush = || Client::try_connect(copy.address())?.try_run("FLUSHALL");
             let _ = flush();
         }
@@ -101,7 +101,8 @@ fn whoever_comes_later_is_refused_though_it_is_the_original() {
     assert_refused(&mut cluster.nodes[2]);
     assert!(copies[0].is_running());
 
-    // Once the copy has ended the original may go on. What it has missed it does not answer for.
+    // Once the clone has stopped, the original may rejoin. It serves no replica reads of data that it may
+    // have missed.
     assert!(copies[0].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_formed();
@@ -139,7 +140,7 @@ fn an_older_copy_in_its_place_counts_at_once_and_answers_for_nothing_that_it_may
     assert_eq!(others(&mut client, "new"), []);
     client.run("CONSISTENCY QUORUM");
     assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(15));
-    // It compares everything, and is as good as the others then.
+    // After a full anti-entropy pass, the node serves reads like any other replica.
     eventually("it answers for all that it keeps", || {
         let status = client.run("GYRE STATUS");
         if status.field("can-stop") == Some(&Reply::Integer(1)) { Ok(()) } else { Err(status) }
@@ -221,7 +222,7 @@ fn copies_of_a_cluster_form_another_one_with_all_its_keys() {
         let mut client = copy.client_soon();
         let formed = Ok(("ok".to_string(), 5));
         eventually_equals("they form a cluster", &formed, || copy.cluster_info());
-        // With other nodes other replicas keep each key: they are handed over first.
+        // The new node IDs give each key different replicas, so the keys must be handed off first.
         eventually("all keys are there", || match others(&mut client, "original").len() {
             0 => Ok(()),
             missing => Err(missing),

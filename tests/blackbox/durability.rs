@@ -1,10 +1,10 @@
-//! What was acknowledged is there after a crash, and after an orderly stop.
+//! Acknowledged writes survive a crash and a graceful shutdown.
 
 use std::thread;
 
 use crate::support::{Node, Reply, eventually_equals};
 
-/// Kills a node while it is loaded, restarts it, and checks every acknowledged write.
+/// Kills a node under load, restarts it, and checks every acknowledged write.
 fn survives_a_kill_in_mid_load(fsync: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");

@@ -1,10 +1,10 @@
-//! A cache of a stated size.
+//! Eviction: the cluster as a cache with a size limit.
 
 use std::ops::Range;
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-/// About a kilobyte each.
+/// Writes about one kilobyte per key.
 fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
     let value = "v".repeat(1_000);
     let lines: Vec<String> = keys.map(|key| command(key, &value)).collect();
@@ -40,7 +40,8 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     clients.pop();
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);
-    // The oldest, and only at this node. It has told the other one by the time that it has weighed its keys.
+    // Read the oldest keys, on this node only. By the time its size accounting finishes, it has reported the
+    // reads to the other node.
     clients[0].run("CONSISTENCY ONE");
     for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "within max-data again")] {
         (0..32).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));

@@ -1,4 +1,5 @@
-//! Keys that expire: the sweeper frees them on every replica, and no client notices anything but that they are gone.
+//! Key expiry: the expiry sweeper frees expired keys on every replica, and clients observe only that the keys
+//! are gone.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -6,7 +7,7 @@ fn expired_keys(client: &mut Client) -> u64 {
     client.info("stats", "expired_keys").parse().unwrap()
 }
 
-/// None of the replicas may do so by itself: others may have prolonged it.
+/// No replica may drop an expired collection on its own, because another replica may hold a TTL extension.
 #[test]
 fn expired_collections_leave_the_disk_of_every_replica() {
     const KEYS: usize = 100;
@@ -43,7 +44,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     assert!(clients[0].pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     let stay: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
     clients[1].pipeline(&stay);
-    // Written anew before it expires: only its entry goes.
+    // This key is overwritten before it expires, so only its expiry index entry is removed.
     clients[2].run("SET e:0 again");
     eventually("the sweepers have swept", || {
         let swept: Vec<u64> = clients.iter_mut().map(expired_keys).collect();
@@ -60,13 +61,14 @@ fn expired_keys_are_swept_on_every_replica_once() {
     let replicas = clients[0].run("GYRE REPLICAS e:1");
     let expired = format!("{:?}", Reply::bulk("expired"));
     assert_eq!(format!("{replicas:?}").matches(&expired).count(), 3, "all three say so");
-    // A swept key begins anew.
+    // A swept key behaves like a new key.
     assert_eq!(clients[0].run("INCR e:1"), Reply::Integer(1));
     assert_eq!(clients[1].run("SET e:2 new NX"), Reply::ok());
     assert_eq!(clients[2].run("APPEND e:3 tail"), Reply::Integer(4));
     clients[1].run("CONFIG RESETSTAT");
     assert_eq!(expired_keys(&mut clients[1]), 0);
-    // A node that was down while they expired sweeps by itself, and learns nothing old from the others.
+    // A node that was down when a key expired sweeps the key itself, and receives no stale value from its
+    // peers.
     clients[0].run("SET late value PX 1000");
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);

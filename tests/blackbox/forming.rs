@@ -1,4 +1,4 @@
-//! How nodes become one cluster, and when they must not.
+//! Cluster bootstrap: when nodes form one cluster, and when they must not.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn nodes_started_with_the_same_seeds_form_one_cluster() {
     assert_eq!(ids(0).len(), 3);
     assert!(ids(0).iter().all(|id| id.len() == 40), "{:?}", ids(0));
     assert_eq!((ids(1), ids(2)), (ids(0), ids(0)));
-    // The same ring everywhere.
+    // All nodes have the same ring.
     let ranges = |index: usize| cluster.client(index).run("CLUSTER SLOTS");
     assert_eq!((ranges(1), ranges(2)), (ranges(0), ranges(0)));
 }
@@ -40,7 +40,7 @@ fn five_nodes_keep_each_key_three_times_and_serve_it_from_anywhere() {
         }
         assert_eq!(client.run("DBSIZE"), Reply::Integer(100));
     }
-    // Whichever three nodes hold a key, two of them live.
+    // Two of every key's three replicas are still up.
     cluster.nodes[4].kill();
     for key in 0..100 {
         assert_eq!(clients[key % 4].run(&format!("GET key:{key}")), Reply::bulk(&format!("value:{key}")));
@@ -53,7 +53,8 @@ fn nodes_find_each_other_though_only_clients_reach_the_announced_host() {
     let mut cluster = Cluster::start_with(3, &["--announce-host", "127.0.0.9"]);
     let nodes = cluster.client(0).run("CLUSTER NODES").text();
     assert!(nodes.lines().all(|line| line.contains(" 127.0.0.9:")), "clients are told: {nodes}");
-    // Links made while the cluster formed went to the seeds; from now on members are dialled where they say.
+    // During bootstrap, nodes dialed the seeds. After a restart, they dial the addresses that the members
+    // advertise.
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
         node.restart();
@@ -168,7 +169,7 @@ fn a_node_that_lost_its_disk_comes_back_empty_under_its_id_as_a_later_incarnatio
             assert_eq!(client.run(&format!("GET key:{key}")), Reply::bulk("value"), "key {key}");
         }
     }
-    // It counts its starts on from there.
+    // Later restarts increment the incarnation from that value.
     assert!(cluster.nodes[2].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_formed();

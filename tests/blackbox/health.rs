@@ -1,4 +1,5 @@
-//! Whether a node can serve, for how long yet, and whether one more may stop: told by status, HTTP, INFO and metrics alike.
+//! Node health: whether a node can serve, for how much longer, and whether another node may stop. Status,
+//! HTTP, INFO and metrics must agree.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use crate::operator::http;
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
-/// The word that INFO shows.
+/// The health state that INFO reports.
 fn word(client: &mut Client) -> String {
     client.info("gyre", "health")
 }
@@ -49,7 +50,7 @@ fn a_node_is_well_only_while_all_slots_have_a_quorum() {
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
 
-/// Gossip needs longer to take them for dead.
+/// The gossip failure detector takes longer to mark them down.
 #[test]
 fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
     let cluster = Cluster::start(3);
@@ -61,7 +62,7 @@ fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
         Reply::Error(error) if error.starts_with("UNAVAILABLE") => Ok(()),
         reply => Err(reply),
     });
-    // For another worker to have shown it.
+    // Allow time for another worker to publish its state.
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(word(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {

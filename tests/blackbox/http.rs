@@ -1,4 +1,4 @@
-//! Keys over HTTP: what a program without a Redis client sees.
+//! The HTTP key-value API, as used by a program without a Redis client.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use crate::support::cluster::seeds;
 use crate::support::{Node, Reply, eventually, ports};
 
-/// An answer, with its header names in lower case.
+/// An HTTP response, with lowercase header names.
 #[derive(Debug)]
 struct Answer {
     status: u16,
@@ -26,7 +26,7 @@ impl Answer {
     }
 }
 
-/// Sends `method` for `path` with `headers`, lines without their ends, and `body`.
+/// Sends one HTTP request. `headers` are lines without line terminators.
 fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Answer {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
@@ -36,7 +36,7 @@ fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> A
         "{method} {path} HTTP/1.1\r\nHost: localhost:{port}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n"
     )
     .unwrap();
-    // Who is refused for its length may be answered before it has sent everything.
+    // The server may reject an oversized request before the client has sent the whole body.
     let _ = stream.write_all(body);
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).unwrap();
@@ -50,7 +50,8 @@ fn get(port: u16, path: &str) -> Answer {
     send(port, "GET", path, &[], b"")
 }
 
-/// Nodes that are ready, and their HTTP ports. They end with the directory.
+/// Starts nodes and waits until they are ready. Returns the nodes, their HTTP ports, and the directory that
+/// holds their data.
 fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(dir.path(), &index.to_string())).collect();
@@ -126,14 +127,14 @@ fn values_that_were_written_concurrently_come_together() {
 fn an_answer_waits_for_nothing_that_follows() {
     let (_nodes, http, _dir) = start(1, &[]);
     let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
-    // Beside the end that some clients send after a body; and the next request is on its way.
+    // The body is followed by the extra CRLF that some clients send, and by the start of the next request.
     stream
         .write_all(b"PUT /kv/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv\r\nGET /kv/ HT")
         .unwrap();
     let mut answer = [0; 12];
     stream.read_exact(&mut answer).unwrap();
     assert_eq!(&answer, b"HTTP/1.1 204");
-    // Who has sent all that he will is answered yet.
+    // A client that has half-closed the connection still receives its response.
     stream.write_all(b"TP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     let mut rest = String::new();

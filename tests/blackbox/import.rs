@@ -1,4 +1,4 @@
-//! Keys come over from Redis's files, and go back. `compat/dumps.py` does the same with real servers.
+//! Import from and export to Redis's RDB and AOF files. `compat/dumps.py` does the same against real servers.
 
 use std::fs;
 use std::io::Write;
@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
 
-/// What a redis-server has written: `rdb/testdata/make.py`.
+/// A dump written by `redis-server`; see `rdb/testdata/make.py`.
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
 const KEYS: i64 = 20;
 
@@ -26,7 +26,7 @@ fn failure(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Some of what is in [`DUMP`].
+/// Checks a sample of the contents of [`DUMP`].
 fn check(client: &mut Client) {
     for (line, reply) in [
         ("LLEN list:long", Reply::Integer(2_001)),
@@ -61,7 +61,7 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     client.run("FUNCTION FLUSH");
     succeeded(&node.operate(&["import", file.to_str().unwrap()]));
     check(&mut client);
-    // Keys that are there are replaced, or kept.
+    // Existing keys are replaced, unless `--keep` is given.
     client.run("SET string mine");
     client.run("DEL empty");
     let text = succeeded(&node.operate(&["import", DUMP, "--keep"]));
@@ -69,7 +69,7 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
     succeeded(&node.operate(&["import", DUMP]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
-    // From a server, which may be Gyre itself.
+    // Import from a running server, which may be Gyre itself.
     let other = Cluster::start(1);
     let url = format!("redis://{}", node.address());
     succeeded(&other.nodes[0].operate(&["import", &url]));
@@ -168,7 +168,8 @@ fn keys_that_are_derived_from_a_left_out_key_are_left_out_too() {
 fn an_interrupted_import_says_so_and_leaves_no_half_replayed_log() {
     let cluster = Cluster::start(1);
     let (node, temporary) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
-    // More than the pipe and the importer buffer, so batches have been replayed once it is written.
+    // This exceeds the buffers of the pipe and the importer, so some batches have been replayed when the
+    // write returns.
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.resize(5_000, format!("APPEND text{} x", "-".repeat(200)));
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
@@ -275,7 +276,7 @@ fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
     let warnings = String::from_utf8_lossy(&cut.stderr);
     assert!(warnings.contains("is cut off") && warnings.contains("has no EXEC"), "{warnings}");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
-    // A database that the cluster lacks does not affect the keys of the others.
+    // A database index that the cluster lacks does not affect keys in other databases.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
     lines.extend(["SELECT 99", "SET beyond 1"]);
     append_only(&at("stops"), &lines);

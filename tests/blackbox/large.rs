@@ -1,4 +1,5 @@
-//! Large values on three nodes: they are slow, never refused, and take memory in proportion.
+//! Large values on three nodes: they are slow but never rejected, and memory use is proportional to their
+//! size.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -8,22 +9,24 @@ use crate::support::client::encode;
 use crate::support::{Cluster, Reply, eventually_equals};
 
 const MEGABYTE: usize = 1_000_000;
-/// What a node takes beside the value at hand: memtables, caches, itself.
+/// A node's memory use excluding the value: memtables, caches and the process itself.
 const OWN_BYTES_MAX: usize = 450 * MEGABYTE;
-/// So often a node may have a value in memory. Three copies are usual: one that arrives, one that is read, one that leaves. On a
-/// busy machine the value is late at a replica; then a hint or a comparison brings it once more, and that takes two further ones.
+/// The maximum number of copies of a value in a node's memory. Three are usual: one received, one read and
+/// one sent. On a busy machine the value reaches a replica late; hinted handoff or anti-entropy then delivers
+/// it again, which takes two more copies.
 const COPIES_MAX: usize = 6;
-/// As operators have it, and clients know it from Redis.
+/// The request timeout of a production node, which matches what Redis clients expect.
 const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
-/// One of these tests keeps both cores and the disk busy: two at once would each measure the other.
+/// Each of these tests saturates both cores and the disk, so concurrent tests would distort each other's
+/// measurements.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
     ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Bytes that neither compress nor repeat.
+/// Incompressible, non-repeating bytes.
 fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed | 1;
     let mut out = Vec::with_capacity(bytes + 8);
@@ -63,7 +66,7 @@ fn many_values_of_a_megabyte_at_once_only_take_their_time() {
             });
         }
     });
-    // A quorum has them, and this node may be the third.
+    // A quorum has the keys, but this node may be the third replica.
     eventually_equals("all are there", &Reply::Integer(271), || cluster.client(0).run("DBSIZE"));
 }
 

@@ -1,7 +1,7 @@
-//! Black-box tests: real `gyre server` processes on loopback, talked to as any client would.
+//! Black-box tests: real `gyre server` processes on loopback, accessed as an ordinary client.
 //!
-//! Every node runs in a temporary directory, on free ports, and is killed when its test ends. Nothing waits by the
-//! clock: each step waits for the state it needs ([`support::eventually`]), with a bound.
+//! Every node runs in a temporary directory on free ports, and is killed when its test ends. Instead of
+//! sleeping, each step polls for the state that it needs, with a timeout ([`support::eventually`]).
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

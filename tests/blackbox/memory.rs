@@ -1,15 +1,15 @@
-//! Data larger than the memory a node may take.
+//! Data sets larger than a node's memory limit.
 
 use crate::support::{Client, Node, Reply};
 
-/// What a node in a container of 512 MB takes for caches and memtables by itself.
+/// The default budget for caches and memtables in a 512 MB container.
 const MEMORY: &str = "192mb";
-/// What is left of the container when the kernel has its part of it.
+/// The container's memory, minus the kernel's share.
 const RESIDENT_BYTES_MAX: u64 = 448 << 20;
 const KEYS: u64 = 400_000;
 const KEYS_TOGETHER: u64 = 2_000;
 
-/// 500 bytes that do not compress well, and tell the key.
+/// 500 poorly compressible bytes that identify the key.
 fn value(key: u64) -> String {
     (0..25).map(|part| format!("{:020}", (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15 + part))).collect()
 }
@@ -22,7 +22,7 @@ fn set_all(client: &mut Client, keys: u64) {
     }
 }
 
-/// Reads every `step`th key, from all over the data at a time.
+/// Reads every `step`th key. Each pipeline is spread over the whole data set.
 fn get_all(client: &mut Client, keys: u64, step: u64) {
     for first in (0..keys / KEYS_TOGETHER).step_by(step as usize) {
         let keys = (first..keys).step_by((keys / KEYS_TOGETHER) as usize);

@@ -1,4 +1,4 @@
-//! What an operator sees: settings, status, metrics, `gyre dev`.
+//! The operator interface: settings, status, metrics and `gyre dev`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, node, ports};
 
-/// What `gyre server` says when it refuses to start.
+/// Returns the error output of a `gyre server` that fails to start.
 fn refusal(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("gyre.toml");
@@ -84,7 +84,7 @@ fn settings_come_from_file_and_environment_and_flags_and_change_at_run_time() {
 fn a_node_listens_on_every_address_it_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
-    // The last is of a documentation range, which no machine has.
+    // The last address is in a range reserved for documentation, so no machine has it.
     node.start(&["--bind", "127.0.0.1 127.0.0.2 -192.0.2.1"]);
     node.client_soon();
     for host in ["127.0.0.1", "127.0.0.2"] {
@@ -137,7 +137,7 @@ fn clients_never_take_the_files_of_the_store() {
     let idle: Vec<Client> = (0..600).map(|_| node.client()).collect();
     let full = node.client().rest().unwrap();
     assert_eq!(full, b"-ERR max number of clients reached\r\n");
-    // Tables are written, and opened to be read.
+    // Force the store to write SST files and open them for reading.
     for round in 0..20 {
         for key in 0..20 {
             let value = vec![b'v'; 1 << 20];
@@ -151,7 +151,7 @@ fn clients_never_take_the_files_of_the_store() {
     });
 }
 
-/// Status line and body of a GET request.
+/// Sends a GET request and returns the status line and body of the response.
 pub(crate) fn http(port: u16, path: &str) -> Result<(String, String), String> {
     let ask = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -287,13 +287,13 @@ fn what_the_replicas_of_a_key_hold_is_shown() {
     });
 }
 
-/// `gyre dev`, killed when dropped, with its nodes' own protection being that they are asked to stop first.
+/// A `gyre dev` process. Dropping it shuts it down gracefully, so that its nodes stop too.
 struct Dev(Child);
 
 impl Drop for Dev {
     fn drop(&mut self) {
         if self.0.try_wait().unwrap().is_none() {
-            // Asked, it stops its nodes; it is not killed, which would leave them.
+            // On SIGTERM it stops its nodes. SIGKILL would orphan them.
             let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
             let _ = self.0.wait();
         }
@@ -301,7 +301,8 @@ impl Drop for Dev {
 }
 
 impl Dev {
-    /// Three nodes from port `first` on, with `flags`. Answers also what it says of how to connect.
+    /// Starts three nodes on ports from `first`, with `flags`. Also returns the printed connection
+    /// instructions.
     fn start(dir: &Path, first: u16, flags: &[&str]) -> (Dev, String) {
         let mut command = node::gyre();
         command.args(["dev", "--nodes", "3", "--port", &first.to_string(), "--dir"]).arg(dir);
@@ -344,7 +345,7 @@ fn gyre_dev_with_tls_is_asked_as_it_says() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(ask("status").matches("UN ").count(), 3);
-    // Asks each node.
+    // This command queries every node.
     ask("hot");
     assert!(Client::connect(first).try_run("PING").is_err());
 }

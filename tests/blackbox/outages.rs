@@ -1,4 +1,4 @@
-//! Nodes die and come back: who is still served, and what the returned know.
+//! Node crashes and restarts: which requests are still served, and how a restarted node catches up.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -40,7 +40,7 @@ fn quorum_survives_one_node_and_one_survives_two() {
     write(&mut clients[2], "first");
 
     cluster.nodes[2].kill();
-    // From the first command on, without an error.
+    // No command fails, not even the first one after the crash.
     expect(&mut clients[0], "first");
     write(&mut clients[1], "second");
     expect(&mut clients[0], "second");
@@ -64,7 +64,7 @@ fn quorum_survives_one_node_and_one_survives_two() {
     cluster.wait_formed();
     for client in &mut cluster.clients() {
         expect(client, "second");
-        // Written at ONE while it was the only node: read where ALL are asked.
+        // This key was written at ONE while only one node was up, so read it at ALL.
         client.run("CONSISTENCY READ ALL");
         assert_eq!(client.run("GET alone"), Reply::bulk("v"));
     }
@@ -84,7 +84,7 @@ fn quorum_reads_repair_a_node_that_was_down() {
     let mut client = cluster.client(2);
     expect(&mut client, "new");
     assert_eq!(client.run("GET deleted"), Reply::Null);
-    // Reading has brought it up to date: it now answers the same without the others.
+    // Read repair has updated the node: it now returns the same values without its peers.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     cluster.wait_noticed(&[0, 1]);
@@ -132,7 +132,7 @@ fn a_flush_reaches_a_node_that_was_down() {
     assert_eq!(client.run("GET key:0"), Reply::Null);
     assert_eq!(client.run("GET after"), Reply::bulk("v"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
-    // Its own copy, too, is flushed.
+    // Its local replica is flushed too.
     client.run("CONSISTENCY ONE");
     eventually("its own keys are gone", || {
         let left: Vec<usize> =

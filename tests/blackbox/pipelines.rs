@@ -1,4 +1,4 @@
-//! Clients that send much before they read, or read slowly: they get every reply, and cost bounded memory.
+//! Clients that pipeline deeply or read slowly receive every reply, and use bounded server memory.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
-/// What a node may take at most while it serves whatever a client asks for: a fraction of the replies.
+/// A node's memory limit while it serves any pipeline: a fraction of the total size of the replies.
 const MEMORY_MAX: u64 = 600 << 20;
 
 fn command(line: &str) -> Vec<u8> {
@@ -33,7 +33,7 @@ fn replies_larger_than_the_memory_are_sent_as_the_client_reads() {
     let mut client = cluster.client(0);
     let value = vec![b'v'; 10 << 20];
     assert_eq!(client.call(&[b"SET", b"m", &value]), Reply::ok());
-    // Small replies before them must not let all begin at once.
+    // The preceding small replies must not cause all the large reads to start at once.
     client.send_raw(&command("GET none").repeat(300)).unwrap();
     client.send_raw(&command("GET m").repeat(200)).unwrap();
     client.send_raw(&command("GETRANGE m 0 -1").repeat(50)).unwrap();
@@ -78,7 +78,7 @@ fn of_a_client_that_takes_no_replies_no_more_is_read_than_its_limit() {
     };
     let before = read(&mut other);
     let mut client = Client::connect_within(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
-    // More of both than the system holds on the way.
+    // Both the requests and the replies exceed the kernel's socket buffers.
     client.send_raw(&command("GET m").repeat(10)).unwrap();
     let set = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
     let refused = client.send_raw(&set.repeat(1_000)).unwrap_err();
@@ -100,7 +100,7 @@ fn a_client_that_ends_its_requests_gets_all_replies_and_then_the_end() {
         client.finish_sending();
         assert_eq!(client.rest().unwrap().len(), count * reply_bytes, "{count} × {lines}");
     }
-    // A request that is not complete gets none.
+    // An incomplete request gets no reply.
     let mut client = cluster.client(0);
     client.send_raw(b"PING\r\nPI").unwrap();
     client.finish_sending();

@@ -1,4 +1,4 @@
-//! Publish and subscribe: whoever listens gets every message, at whichever node it is.
+//! Pub/sub: a subscriber receives every message, whichever node it is connected to.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ fn bulks(parts: &[&str]) -> Vec<Reply> {
     parts.iter().map(|part| Reply::bulk(part)).collect()
 }
 
-/// Sends `line`, which changes subscriptions, and reads a confirmation for each of `names`. Answers the last number.
+/// Sends the (un)subscribe command `line` and reads `names` confirmations. Returns the last subscription
+/// count.
 fn change(client: &mut Client, line: &str, names: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
     let word = line.split(' ').next().unwrap().to_lowercase();
@@ -34,7 +35,7 @@ fn next(client: &mut Client) -> Vec<Reply> {
 fn a_message_reaches_subscribers_at_every_node() {
     let cluster = Cluster::start(3);
     let (mut subscribers, mut publishers) = (cluster.clients(), cluster.clients());
-    // One speaks RESP2.
+    // One subscriber uses RESP2.
     subscribers[1..].iter_mut().for_each(|one| drop(one.run("HELLO 3")));
     for subscriber in &mut subscribers {
         assert_eq!(change(subscriber, "SUBSCRIBE news other", 2), 2);
@@ -60,7 +61,7 @@ fn a_message_reaches_subscribers_at_every_node() {
     }
     assert_eq!(change(&mut subscribers[0], "UNSUBSCRIBE news", 1), 2);
     assert_eq!(publishers[1].run("PUBLISH news x"), Reply::Integer(5));
-    // Whoever is gone listens no more.
+    // Disconnected clients are unsubscribed.
     subscribers.clear();
     for publisher in &mut publishers {
         eventually_equals("nobody listens", &Reply::Integer(0), || publisher.run("PUBLISH news x"));
@@ -68,7 +69,7 @@ fn a_message_reaches_subscribers_at_every_node() {
     assert_eq!(publishers[0].run("PUBSUB CHANNELS"), Reply::Array(vec![]));
 }
 
-/// With one replica a channel most nodes must ask another who listens.
+/// With one replica per channel, most nodes must ask another node for the channel's subscribers.
 #[test]
 fn messages_of_one_connection_and_channel_arrive_in_order_by_another_node() {
     let mut rounds = HashMap::new();
@@ -90,8 +91,8 @@ fn messages_of_one_connection_arrive_in_order_where_every_node_is_a_replica() {
     assert_eq!(seen, 480);
 }
 
-/// Publishes at one node, to twelve channels in turn, long messages among short ones; shows what a subscriber of another node gets: the
-/// channel, and the number of the round.
+/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Calls `see` with
+/// the channel and round number of each message that a subscriber on another node receives.
 fn publish_in_order(replication_factor: &str, mut see: impl FnMut(&str, i32)) {
     let cluster = Cluster::start_with(3, &["--replication-factor", replication_factor]);
     let (mut subscriber, publisher) = (cluster.client(0), cluster.client(2));
@@ -141,7 +142,7 @@ fn messages_go_on_while_a_node_dies_and_through_it_once_it_is_back() {
     cluster.nodes[1].restart();
     let mut back = cluster.nodes[1].client_soon();
     cluster.wait_formed();
-    // The others have told it by now, or get everything.
+    // Each peer has either announced its subscriptions to this node by now, or is sent every message.
     back.run("PUBLISH news back");
     back.run("PUBLISH other-news back");
     let mut seen = Vec::new();
@@ -153,7 +154,7 @@ fn messages_go_on_while_a_node_dies_and_through_it_once_it_is_back() {
     eventually_equals("it counts", &Reply::Integer(1), || back.run("PUBLISH news x"));
 }
 
-/// A channel moves from one node to another, with all that is known of its listeners.
+/// A channel moves to another node, together with its subscriber state.
 #[test]
 fn no_message_is_missed_while_a_node_joins() {
     let mut cluster = Cluster::start_with(2, &["--replication-factor", "1"]);
@@ -182,7 +183,7 @@ fn no_message_is_missed_while_a_node_joins() {
     }
 }
 
-/// Then nobody keeps count of its listeners.
+/// In that case, no node tracks the channel's subscriber count.
 #[test]
 fn a_channel_whose_replica_is_dead_goes_on() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);
@@ -200,7 +201,7 @@ fn a_channel_whose_replica_is_dead_goes_on() {
 
 #[test]
 fn a_frozen_node_holds_up_nobody() {
-    // Whoever waited for it would do so for five seconds.
+    // A request that waited for the frozen node would take five seconds.
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "60000", "--request-timeout-ms", "5000"]);
     let mut clients = cluster.clients();
     assert!(clients.iter_mut().all(|client| change(client, "SUBSCRIBE news", 1) == 1));
@@ -222,7 +223,7 @@ fn a_frozen_node_holds_up_nobody() {
 fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
     let cluster = Cluster::start(1);
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
-    // In one go: each command finds what those before it have left.
+    // In a single pipeline, each command sees the subscription state left by the previous ones.
     client.send_raw(b"PING\r\nSUBSCRIBE a b\r\nPING\r\nPING x\r\nGET k\r\nCLIENT ID\r\nUNSUBSCRIBE\r\nPING\r\nGET k\r\n").unwrap();
     let mut receive = || client.receive().unwrap();
     assert_eq!(receive(), Reply::Simple("PONG".into()));
@@ -246,7 +247,7 @@ fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
     assert_eq!(client.run("RESET"), Reply::Simple("RESET".into()));
     assert_eq!(other.run("PUBLISH a x"), Reply::Integer(0));
     assert_eq!(client.run("GET k"), Reply::Null);
-    // RESP3 tells messages from replies, so there everything goes on.
+    // RESP3 distinguishes push messages from replies, so all commands remain allowed.
     client.run("HELLO 3");
     change(&mut client, "SUBSCRIBE a", 1);
     assert_eq!(client.run("SET k v"), Reply::ok());

@@ -1,8 +1,9 @@
-//! Deletions are forgotten once every replica has them and is known to; nothing that they deleted comes back, also not from a
-//! node that was away for so long that the others went on without it.
+//! Tombstone GC: a tombstone is purged once every replica is known to have it. Deleted data is never
+//! resurrected, not even by a node that was down long enough to become an expired member.
 //!
-//! The grace period is ten seconds here instead of three days. The rest takes the time it takes everywhere: replicas look
-//! every ten seconds how far they are, and wait for another comparison, begun twenty seconds later, before rows go.
+//! The grace period is ten seconds here instead of three days. Other timings are as in production: replicas
+//! check their progress every ten seconds, and before purging rows they wait for another anti-entropy session
+//! that starts twenty seconds later.
 
 use std::time::{Duration, Instant};
 
@@ -19,18 +20,18 @@ const FLAGS: &[&str] = &[
     "100000",
     "--ttl-sweep-interval",
     "1",
-    // What members keep for others is told every sixty rounds.
+    // Members gossip the state of the hints that they hold every sixty rounds.
     "--gossip-interval",
     "250",
-    // As it is by default, too, hints do not wait for as long.
+    // As with the defaults, the hint window is shorter than the grace period.
     "--hint-window",
     "5",
 ];
 const GRACE: Duration = Duration::from_secs(10);
-/// By then what is dead is gone, on a busy machine.
+/// Upper bound on the time to purge tombstones, on a busy machine.
 const PURGED_TIME_MAX: Duration = Duration::from_secs(180);
 
-/// What `gyre status` tells of node `index`.
+/// The output of `gyre status` for node `index`.
 fn status(cluster: &Cluster, index: usize) -> Value {
     cluster.nodes[index].operate_json(&["status"])
 }
@@ -39,7 +40,7 @@ fn purged(cluster: &Cluster, index: usize) -> u64 {
     status(cluster, index)["purged-keys"].as_u64().unwrap()
 }
 
-/// Waits until each of `nodes` has purged so many keys since it started.
+/// Waits until each of `nodes` has purged `keys` keys since it started.
 fn wait_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     let deadline = Instant::now() + PURGED_TIME_MAX;
     for &index in nodes {
@@ -51,7 +52,7 @@ fn wait_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     }
 }
 
-/// Waits until replicas have agreed on a horizon: all have compared everything once.
+/// Waits until the replicas agree on a GC watermark, which requires a full anti-entropy pass on each.
 fn wait_horizon(cluster: &Cluster) {
     let deadline = Instant::now() + PURGED_TIME_MAX;
     while status(cluster, 0)["purge-horizon-seconds"].is_null() {
@@ -60,7 +61,7 @@ fn wait_horizon(cluster: &Cluster) {
     }
 }
 
-/// How many replicas say that they hold `key` so: `live`, `deleted`, `absent`.
+/// Counts the replicas that report `key` in state `how`: `live`, `deleted` or `absent`.
 fn held(client: &mut Client, key: &str, how: &str) -> usize {
     let shown = client.run(&format!("GYRE REPLICAS {key}"));
     let Some(Reply::Array(replicas)) = shown.field("replicas") else { panic!("{shown:?}") };
@@ -77,12 +78,12 @@ fn delete_all(client: &mut Client, names: std::ops::Range<usize>) {
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::Integer(1)));
 }
 
-/// Every one of these keys is absent at every node, whichever of its replicas is asked.
+/// Asserts that these keys are absent through every node, whichever replica serves the read.
 fn assert_gone(cluster: &Cluster, names: std::ops::Range<usize>) {
     for mut client in cluster.clients() {
         client.run("CONSISTENCY READ ONE");
         let lines: Vec<String> = names.clone().map(|key| format!("GET d:{key}")).collect();
-        // A node that is just back has others answer, and may not have reached them yet.
+        // A node that has just restarted forwards reads to its peers, and may not be connected to them yet.
         let shown = eventually("every read is answered", || {
             let replies = client.pipeline(&lines);
             if replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
@@ -118,7 +119,7 @@ fn deleted_and_expired_keys_are_gone_from_every_disk_and_may_be_written_again() 
     assert!(horizon >= GRACE.as_secs(), "{horizon}");
     assert_eq!(held(&mut client, "d:7", "absent"), 3);
     assert_eq!(held(&mut client, "d:299", "live"), 3);
-    // What lives still does, and what is gone begins anew.
+    // Live keys are unaffected, and purged keys behave like new keys.
     assert_eq!(client.run("DBSIZE"), Reply::Integer(100 + 10));
     assert_eq!(client.run("GET d:299"), Reply::bulk("value-299"));
     assert_eq!(client.run("INCR c:0"), Reply::Integer(1));
@@ -129,11 +130,11 @@ fn deleted_and_expired_keys_are_gone_from_every_disk_and_may_be_written_again() 
 
 #[test]
 fn a_node_that_is_down_holds_purging_up_and_what_it_missed_stays_deleted() {
-    // Two of four: no majority could go on without them.
+    // Two of four nodes go down, so no majority can expire them.
     let mut cluster = Cluster::start_with(4, FLAGS);
     let mut client = cluster.client(0);
     set_all(&mut client, 0..400);
-    // Until all have compared everything once, so that what holds purging up later is that two are down.
+    // Wait for a full anti-entropy pass, so that only the two down nodes can block tombstone GC later.
     wait_horizon(&cluster);
     for down in [2, 3] {
         cluster.nodes[down].kill();
@@ -176,14 +177,14 @@ fn a_node_away_for_longer_than_the_grace_period_is_told_so_and_rejoins_empty() {
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);
     delete_all(&mut client, 0..300);
-    // The others go on without it.
+    // The other nodes expire the member and purge without it.
     wait_purged(&cluster, &[0, 1], 300);
     let lapsed = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
         nodes.iter().filter(|node| node["lapsed"] == true).count()
     };
     assert_eq!(lapsed(&cluster), 1);
-    // It has everything that was deleted, and no record of it.
+    // Its disk holds all the deleted keys and none of the tombstones.
     cluster.nodes[2].restart();
     cluster.nodes[2].wait_for_log("AWAY FOR LONGER THAN tombstone-grace");
     cluster.wait_formed();
@@ -193,7 +194,7 @@ fn a_node_away_for_longer_than_the_grace_period_is_told_so_and_rejoins_empty() {
         .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.lapsed-"));
     assert_eq!(aside.count(), 1, "its data is set aside");
     assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
-    // Repair gives it what lives.
+    // Anti-entropy restores the live keys.
     let mut returned = cluster.client(2);
     eventually("it holds what it should", || match held(&mut returned, "d:399", "live") {
         3 => Ok(()),
@@ -209,7 +210,7 @@ fn a_node_away_for_longer_than_the_grace_period_is_told_so_and_rejoins_empty() {
         other => Err(other),
     });
     assert_gone(&cluster, 0..300);
-    // And takes part: what is deleted now is purged by all three.
+    // The node takes part in tombstone GC again: all three nodes purge new tombstones.
     delete_all(&mut returned, 300..350);
     wait_purged(&cluster, &[2], 50);
     wait_purged(&cluster, &[0, 1], 350);
@@ -226,7 +227,7 @@ fn a_cluster_that_was_switched_off_for_longer_has_everything() {
     std::thread::sleep(GRACE * 2);
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
-    // The last one is a little later than the others, and no more.
+    // The last node starts only slightly later than the others.
     std::thread::sleep(GRACE / 2);
     cluster.nodes[2].restart();
     cluster.wait_formed();

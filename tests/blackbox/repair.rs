@@ -1,17 +1,18 @@
-//! `GYRE REPAIR` and `gyre repair`: replicas are compared when an operator wants it, and said to be equal.
+//! `GYRE REPAIR` and `gyre repair`: an operator starts anti-entropy on demand, and the status reports its
+//! completion.
 
 use serde_json::Value;
 
 use crate::support::{Cluster, Reply, eventually};
 
-/// Runs `gyre repair` with `arguments` against node `index`; what it prints as JSON.
+/// Runs `gyre repair` with `arguments` against node `index` and returns its JSON output.
 fn repair(cluster: &Cluster, index: usize, arguments: &[&str]) -> Value {
     cluster.nodes[index].operate_json(&[&["repair"], arguments].concat())
 }
 
 #[test]
 fn an_operator_has_replicas_compared_and_sees_that_they_are() {
-    // By themselves nodes compare nothing here.
+    // Periodic anti-entropy is disabled.
     let cluster = Cluster::start_with(3, &["--repair-interval", "0"]);
     let mut client = cluster.client(0);
     assert_eq!(client.run("MSET a 1 b 2 c 3"), Reply::ok());
@@ -34,7 +35,7 @@ fn an_operator_has_replicas_compared_and_sees_that_they_are() {
     let all: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
     assert!(all >= 3, "each of three pairs has compared everything: {all}");
 
-    // One slot, by its replicas; then what one node keeps.
+    // Repair one slot across its replicas, then all the ranges of one node.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
     let more: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
@@ -55,7 +56,7 @@ fn what_cannot_be_compared_is_refused() {
     ] {
         assert_eq!(client.run(line).error(), error, "{line}");
     }
-    // Alone there is nobody to compare with.
+    // A single node has no peers to repair with.
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
     let status = eventually("the status", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
     assert_eq!(status.field("oldest-unverified-seconds"), Some(&Reply::Null));

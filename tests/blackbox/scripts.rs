@@ -1,4 +1,4 @@
-//! The script cache, and how endless scripts end.
+//! The script cache, and the termination of scripts that loop forever.
 
 use gyre_scripting::sha1hex;
 
@@ -74,7 +74,7 @@ fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
 fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
     let cluster = Cluster::start(3);
     let mut observer = cluster.client(2);
-    // At least one of the two runs on another node than its client's.
+    // At least one of the two scripts runs on a node other than the one its client is connected to.
     for entry in 0..2 {
         let mut client = cluster.client(entry);
         // The PING cannot begin, and must not keep the node from noticing the disconnect.

@@ -1,4 +1,4 @@
-//! Nobody gets in by accident: passwords, protected mode, cluster secrets and names.
+//! Access control: passwords, protected mode, cluster secrets and cluster names.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -21,14 +21,14 @@ fn a_password_is_asked_first() {
     assert_eq!(client.call(&[b"AUTH", b"open sesame"]), Reply::ok());
     eventually_equals("it serves", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
-    // Another connection begins locked, and HELLO opens it as well.
+    // A new connection starts unauthenticated, and HELLO can authenticate it too.
     let mut other = node.client();
     assert_eq!(other.run("GET k"), refusal);
     other.call(&[b"HELLO", b"2", b"AUTH", b"default", b"open sesame"]).array();
     assert_eq!(other.run("GET k"), Reply::bulk("v"));
 }
 
-/// An address of this machine that is not loopback, if it has one.
+/// A non-loopback address of this machine, if it has one.
 fn outer_address() -> Option<std::net::IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
     // Sends nothing: it only picks the local address of the route.
@@ -75,7 +75,8 @@ fn nodes_of_another_cluster_name_stay_out() {
     assert_stays_out(&mut cluster, &["--cluster-name", "theirs"], "this node to \"theirs\"");
 }
 
-/// A node with `flags` and the cluster's seeds is refused: it says `reason`, serves nothing, and nobody knows it.
+/// Asserts that a node with `flags` and the cluster's seeds is rejected: it logs `reason`, serves no
+/// requests, and does not become a member.
 fn assert_stays_out(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut stranger = Node::new(dir.path(), "stranger");
@@ -112,7 +113,7 @@ fn a_web_page_cannot_run_commands() {
         ] {
             let mut page = node.client();
             page.send_raw(format!("{start}{form}").as_bytes()).unwrap();
-            // The end, or a reset since the server has not read all; nothing else.
+            // Expect only EOF, or a reset because the server did not read the whole request.
             assert!(page.rest().unwrap_or_default().is_empty(), "{start}");
         }
         assert_eq!(client.run("KEYS *"), Reply::Array(vec![Reply::bulk("mine")]));

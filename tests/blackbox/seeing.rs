@@ -1,8 +1,8 @@
-//! Any one node shows what goes on at all of them.
+//! Cluster-wide monitoring: any node reports the activity of all nodes.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-/// Three nodes that wait for each other on a busy machine, and take every command for slow.
+/// Starts three nodes that tolerate stalls on a busy machine and log every command as slow.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, &["--slowlog-log-slower-than", "0", "--stall-timeout-ms", "10000"]);
     cluster.wait_noticed(&[]);
@@ -50,7 +50,7 @@ fn all_nodes_answer_what_the_user_may_ask_of_one() {
     assert_eq!(client.run("GYRE ALL LATENCY LATEST").array().len(), 6);
 }
 
-/// The next command that `monitor` is shown.
+/// The next command that `monitor` receives.
 fn shown(monitor: &mut Client) -> String {
     let Reply::Simple(line) = monitor.receive().unwrap() else { panic!("no line") };
     line.split_once("] ").unwrap().1.replace('"', "")

@@ -1,9 +1,9 @@
-//! VC.GET, VC.SET, VC.DEL: replies, errors, other commands on such keys, nodes that die.
+//! `VC.GET`, `VC.SET` and `VC.DEL`: replies, errors, other commands on keys with siblings, and node crashes.
 
 use crate::support::cart::{Happening, Side, Stage, play};
 use crate::support::{Client, Cluster, Reply};
 
-/// The context and the values of a key.
+/// Returns the causal context and the sibling values of a key.
 fn get(client: &mut Client, key: &str) -> (String, Vec<String>) {
     let [context, values] =
         <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array()).expect("an array of two");
@@ -183,7 +183,7 @@ fn the_reply_has_one_shape_in_both_protocols_and_the_table_describes_the_command
     set(client, "k", "", "v");
     let two = client.run("VC.GET k");
     client.send_raw(b"HELLO 3\r\n").unwrap();
-    // A map, which this client does not read; the next reply begins behind its last entry.
+    // Skip the reply to HELLO, a map, by reading up to the PONG.
     let mut ask = || client.send_raw(b"PING\r\nVC.GET k\r\n").unwrap();
     ask();
     loop {
@@ -201,8 +201,8 @@ fn the_reply_has_one_shape_in_both_protocols_and_the_table_describes_the_command
     assert_eq!(info[0].clone().array()[1], Reply::Integer(2));
 }
 
-/// Killed processes in place of a broken network: while one side lives the other does not, and neither sees what the
-/// other wrote.
+/// Emulates a network partition by killing processes: only one side runs at a time, so neither sees the
+/// other's writes.
 struct Killed {
     cluster: Cluster,
     is_broken: bool,
@@ -242,7 +242,7 @@ impl Stage for Killed {
         }
         let mut client = self.cluster.client(if side == Side::Right { 1 } else { 0 });
         if self.is_broken {
-            // A side of one node has no quorum of three.
+            // A single node cannot form a quorum of three replicas.
             assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
         }
         client

@@ -1,4 +1,4 @@
-//! TLS: who gets in, with which certificate, and how certificates are renewed.
+//! TLS: client and peer authentication by certificate, and certificate rotation.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,18 +11,18 @@ use crate::support::certificates::{Authority, Pair, TlsClient, certificates, tex
 use crate::support::cluster::seeds;
 use crate::support::{Client, Node, Reply, eventually, eventually_equals, node, ports};
 
-/// A node that speaks TLS at `port`, with what it takes to be one of its clients.
+/// A node that serves TLS on `port`, with the credentials that its clients need.
 struct Secured {
     node: Node,
     port: u16,
     authority: Authority,
     own: Pair,
-    // Behind the node: dropped after it.
+    // Declared after the node, so that it is dropped after it.
     _dir: tempfile::TempDir,
 }
 
 impl Secured {
-    /// With `flags` beside those that TLS needs.
+    /// Starts a node with the TLS flags plus `flags`.
     fn start(flags: &[&str]) -> Secured {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::new(dir.path().join("ca"));
@@ -36,7 +36,7 @@ impl Secured {
         secured
     }
 
-    /// What PING answers to a client that shows `pair`.
+    /// Returns the reply to PING for a client that presents `pair`.
     fn ask(&self, pair: Option<&Pair>) -> Result<String, String> {
         let ask = || TlsClient::connect(self.port, &self.authority, pair)?.ask("PING");
         ask().map_err(|error| error.to_string())
@@ -81,7 +81,7 @@ fn who_does_not_finish_a_handshake_is_sent_away_and_keeps_nobody_waiting() {
     secured.node.wait_for_log("it does not speak TLS");
     for mut client in slow {
         client.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
-        // The end, or a reset since the server has not read all.
+        // Expect EOF, or a reset because the server did not read all the input.
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0);
     }
     secured.node.wait_for_log("its handshake took longer than 10 s");
@@ -95,7 +95,7 @@ fn long_values_and_pipelines_pass() {
     let value = "0123456789abcdef".repeat(1 << 20);
     let set = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
     eventually_equals("it is written", &"+OK".to_string(), || connect().ask(&set).unwrap());
-    // More replies than any buffer between holds; they are read only once all requests are sent.
+    // The replies exceed all intermediate buffers, and the client reads them only after sending all requests.
     let answer = connect().rest_after(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
     assert!(answer == format!("{}+OK\r\n", reply.repeat(5)), "{} bytes", answer.len());
@@ -115,7 +115,7 @@ fn certificates_are_renewed_under_load() {
         );
     };
     thread::scope(|scope| {
-        // One connection that lasts, and many that do not.
+        // One long-lived connection and many short-lived ones.
         scope.spawn(|| {
             let mut lasting = connect();
             while !is_over.load(Ordering::Relaxed) {
@@ -129,7 +129,7 @@ fn certificates_are_renewed_under_load() {
         assert_ne!(first, certificates(&renewed.cert)[0]);
         shown_becomes(&renewed);
         secured.node.wait_for_log("the TLS certificates have changed");
-        // A bad file changes nothing.
+        // An invalid file is ignored.
         let good = fs::read(&renewed.cert).unwrap();
         fs::write(&renewed.cert, "no certificate").unwrap();
         secured.node.wait_for_log("changed TLS certificates are refused: those in force stay");
@@ -138,7 +138,7 @@ fn certificates_are_renewed_under_load() {
             if answered.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
         });
         fs::write(&renewed.cert, good).unwrap();
-        // Another file, by CONFIG SET: all or nothing.
+        // Switching files with CONFIG SET is atomic.
         let other = secured.authority.issue("other");
         let (cert, key) = (text(&other.cert), text(&other.key));
         let refusal = connect().ask(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();
@@ -159,7 +159,7 @@ fn links_between_nodes_need_a_certificate_of_the_ca() {
     let seeds = seeds(&nodes);
     let flags = ["--seeds", &seeds, "--tls-cluster", "yes"];
     for (index, node) in nodes.iter_mut().enumerate() {
-        // Plain clients are served beside those that speak TLS.
+        // Plaintext clients are served alongside TLS clients.
         let (own, tls_port) = (authority.issue(&format!("node{index}")), ports::free().to_string());
         let certificates = authority.flags(&own);
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();

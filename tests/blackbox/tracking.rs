@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING`: clients that keep copies of what they read hear of every change.
+//! `CLIENT TRACKING`: clients that use client-side caching receive an invalidation for every write.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use crate::support::cluster::Cluster;
 use crate::support::{Client, Reply, eventually_equals};
 
-/// What a copy may live longer than its key has its value.
+/// How long a client-side cache entry may remain stale.
 const STALENESS_MAX: Duration = Duration::from_secs(1);
 
-/// A connection whose client keeps copies.
+/// A connection with client-side caching enabled.
 struct Tracker(Client);
 
 impl Tracker {
@@ -20,7 +20,7 @@ impl Tracker {
         Tracker(client)
     }
 
-    /// The reply to `line`, and the keys that it was told of before and with it.
+    /// Returns the reply to `line`, and the keys invalidated before or together with it.
     fn run(&mut self, line: &str) -> (Reply, Vec<String>) {
         self.0.send_raw(format!("{line}\r\nPING over\r\n").as_bytes()).unwrap();
         let (mut reply, mut told) = (None, Vec::new());
@@ -33,7 +33,7 @@ impl Tracker {
         }
     }
 
-    /// The keys that it is told of next.
+    /// Waits for the next invalidation and returns its keys.
     fn told(&mut self) -> Vec<String> {
         let asked = Instant::now();
         let Reply::Push(items) = self.0.receive().unwrap() else { panic!("nobody has asked for anything") };
@@ -81,7 +81,8 @@ fn a_change_through_any_node_is_told_once() {
     assert_eq!(reader.run("PING").1, [""; 0]);
 }
 
-/// Clients with a pool of connections rely on that: one writes, and another then looks whether its copy is still good.
+/// Clients with a connection pool rely on this: one connection writes, and another then checks whether its
+/// cache entry is still valid.
 #[test]
 fn a_change_through_the_same_node_is_told_before_it_is_acknowledged() {
     let cluster = Cluster::start(3);
@@ -96,13 +97,13 @@ fn a_change_through_the_same_node_is_told_before_it_is_acknowledged() {
         let line = [format!("SET k {round}"), format!("GETSET k {round}"), format!("MSET k {round} other 1")];
         writers[round % 4].run(&line[round % 3]);
         for reader in &mut readers {
-            // Whatever it has been sent by now arrives before the answer to what it asks now.
+            // Any invalidation sent so far arrives before the reply to this request.
             assert_eq!(reader.run("PING").1, ["k"], "round {round}");
         }
     }
 }
 
-/// A transaction runs on the node that leads its first key. Of so many keys each node leads some.
+/// A transaction runs on the primary of its first key. With this many keys, each node is the primary of some.
 #[test]
 fn what_a_transaction_changes_is_told_before_its_reply_wherever_it_runs() {
     let cluster = Cluster::start(3);
@@ -115,7 +116,7 @@ fn what_a_transaction_changes_is_told_before_its_reply_wherever_it_runs() {
     }
 }
 
-/// As rueidis reads.
+/// rueidis reads this way.
 #[test]
 fn what_transactions_and_scripts_read_is_tracked() {
     let cluster = Cluster::start(3);
@@ -156,7 +157,7 @@ fn who_tracks_prefixes_hears_of_keys_that_it_has_not_read() {
     let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
     let mut told = BTreeSet::new();
     eventually_equals("all are told, and no others", &expected, || {
-        // A node that is slow to answer has it forget everything.
+        // A slow peer causes an invalidation of all keys.
         told.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
         told.clone()
     });
@@ -213,7 +214,7 @@ fn copies_beyond_the_bound_are_given_up() {
     assert_eq!(cluster.client(0).info("stats", "tracking_total_items"), "100");
 }
 
-/// A client of RESP2 has one connection that listens for all others.
+/// A RESP2 client has one connection that receives the invalidations of all its other connections.
 #[test]
 fn another_connection_is_told_instead() {
     let cluster = Cluster::start(2);
@@ -224,7 +225,7 @@ fn another_connection_is_told_instead() {
     assert_eq!(reader.run("CLIENT GETREDIR"), Reply::Integer(id));
     let message =
         |names: Reply| Reply::Array(vec![Reply::bulk("message"), Reply::bulk("__redis__:invalidate"), names]);
-    // A node that is busy may say now and then that everything is old.
+    // A busy node may occasionally invalidate all keys.
     let mut hear = |names: Reply| {
         let mut heard = listener.receive().unwrap();
         while heard != message(names.clone()) {

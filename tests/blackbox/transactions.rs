@@ -1,4 +1,4 @@
-//! Transactions, scripts and commands that wait, through all nodes at once.
+//! Transactions, scripts and blocking commands, run concurrently through all nodes.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -9,7 +9,7 @@ fn call(client: &mut Client, words: &[&str]) -> Reply {
     client.call(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
 }
 
-/// All accounts, read as one.
+/// Sums all accounts in one transaction.
 fn sum(client: &mut Client, accounts: usize) -> i64 {
     client.run("MULTI");
     (0..accounts).for_each(|account| drop(client.run(&format!("GET account{account}"))));
@@ -66,7 +66,7 @@ fn what_is_transferred_is_in_one_account_at_any_time() {
 fn many_who_write_the_same_keys_all_get_their_turn_and_nobody_sees_a_mixture() {
     const KEYS: usize = 8;
     let cluster = Cluster::start(3);
-    // Each begins with another key, and so on another node.
+    // Each writer starts with a different key, so the transactions run on different nodes.
     let pairs = |first: usize, value: &str| -> Vec<String> {
         (0..KEYS).flat_map(|key| [format!("key{}", (first + key) % KEYS), value.to_owned()]).collect()
     };
@@ -97,7 +97,7 @@ fn many_who_write_the_same_keys_all_get_their_turn_and_nobody_sees_a_mixture() {
     });
 }
 
-/// How many messages the nodes have served for each other.
+/// The total number of peer requests that the nodes have served.
 fn served(cluster: &Cluster) -> i64 {
     let of = |mut client: Client| client.info("gyre", "replica_requests_served").parse::<i64>().unwrap();
     cluster.clients().into_iter().map(of).sum()
@@ -118,7 +118,8 @@ fn a_script_takes_two_rounds_between_nodes_whatever_it_does() {
         (0..RUNS).for_each(|_| run(&mut client));
         served(&cluster) - before
     });
-    // Each of the others is asked, told to store it, and told that the keys are free. Who is connected elsewhere has one message more.
+    // Each other replica receives three messages: prepare, commit and unlock. A client connected to another
+    // node costs one more.
     let least = costs.min().unwrap();
     assert!(least <= 7 * RUNS, "{least} messages for {RUNS} scripts");
 }
@@ -213,7 +214,7 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
         let busy = scope.spawn(move || {
             call(&mut busy, &["EVAL", "redis.call('SET','x','1') while true do end", "1", "x"])
         });
-        // Others are served all the time.
+        // Other clients are served while the script runs.
         eventually("the script is killed", || {
             assert!(clients[0].run("INCR others").integer() > 0);
             match clients[1].run("SCRIPT KILL") {
@@ -226,7 +227,8 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
     assert_eq!(clients[2].run("GET x"), Reply::Null, "what it had written is gone");
 }
 
-/// Who was woken by both keys once woke two others, and one in 200 times the later of these came first.
+/// Regression test: a blocked client woken by both keys used to wake two others, and in one of 200 rounds the
+/// later of these was served first.
 #[test]
 #[ignore = "counts on a machine that does not stall: make nightly"]
 fn those_who_wait_for_two_keys_are_served_in_their_order() {
@@ -241,7 +243,7 @@ fn those_who_wait_for_two_keys_are_served_in_their_order() {
             let blocked = format!("blocked_clients:{count}\r");
             assert!((0..100_000).any(|_| pusher.run("INFO clients").text().contains(&blocked)));
         }
-        // It follows their requests to be put in line.
+        // This command is ordered after the blocked clients' requests to join the wait queue.
         assert_eq!(pusher.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
         for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
             pusher.run(command);
@@ -250,7 +252,7 @@ fn those_who_wait_for_two_keys_are_served_in_their_order() {
         let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
         passed += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
-    // Once a second each looks by itself: on a busy machine that may be the very moment.
+    // Each blocked client also polls once a second. On a busy machine, a poll may coincide with the push.
     assert!(passed <= 1, "in {passed} of {rounds} rounds somebody was passed");
 }
 
@@ -320,7 +322,8 @@ fn what_follows_a_transaction_in_a_pipeline_does_not_change_the_connection_befor
     assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
 
-/// A transaction that writes a number needs the agreement of that key's primary, which a quorum read may not reach.
+/// A transaction that writes a number must be prepared by that key's primary, which a quorum read may not
+/// reach.
 #[test]
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);

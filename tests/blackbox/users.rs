@@ -1,4 +1,5 @@
-//! Users belong to the cluster: every node goes by the same, at once, after restarts, and when it is alone.
+//! ACL users are cluster-wide: every node enforces the same rules immediately, after restarts, and while
+//! isolated.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -36,7 +37,7 @@ fn transactions_and_scripts_ask_too_wherever_they_run() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* +@all");
-    // Each key is led by one of the three.
+    // Each key has one of the three nodes as its primary.
     for key in 0..12 {
         for client in &mut logged_in(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
@@ -55,7 +56,7 @@ fn transactions_and_scripts_ask_too_wherever_they_run() {
             assert!(client.run("EXEC").error().starts_with("EXECABORT"));
         }
     }
-    // What is queued is looked at again.
+    // EXEC authorizes the queued commands again.
     let mut client = logged_in(&cluster, "p").remove(1);
     client.run("MULTI");
     client.run("SET app:1 a");
@@ -77,7 +78,7 @@ fn whoever_is_deleted_loses_his_connections_to_all_nodes() {
     assert_eq!(admin.run("ACL SETUSER app resetchannels"), Reply::ok());
     assert!(listener.try_run("PING").is_err());
     assert_eq!(clients[2].run("PING"), Reply::Simple("PONG".into()));
-    // One of them deletes himself, and hears that it was done.
+    // One client deletes its own user, and still receives the reply.
     assert_eq!(clients[1].run("ACL DELUSER app nobody"), Reply::Integer(1));
     for client in &mut clients {
         assert!(client.try_run("PING").is_err());
@@ -100,7 +101,7 @@ fn a_node_that_is_alone_knows_who_may_do_what() {
     assert_eq!(client.run("GET k").error(), "NOAUTH Authentication required.");
     assert_eq!(client.run("AUTH app p"), Reply::ok());
     assert!(client.run("GET k").error().starts_with("UNAVAILABLE"));
-    // It follows as soon as there is somebody to ask.
+    // The node applies ACL changes again as soon as it can reach its peers.
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
     eventually("a quorum is back", || match client.run("ACL SETUSER default on") {

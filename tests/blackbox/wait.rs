@@ -76,7 +76,7 @@ fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, 
 #[test]
 fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
-    // Node 0 leads the keys, and node 1 forwards to it. Each node is frozen once.
+    // `primary` is the primary of the keys, and `other` forwards to it. Each node is frozen once.
     for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
         let tag = tag_with(&cluster, |owners| owners[0] == primary);
         let mut cases = cases(&cluster, &[primary, other], &tag);

@@ -1,4 +1,4 @@
-//! Bytes that are wrong, and bytes that are many.
+//! Malformed and very large input.
 
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
@@ -19,7 +19,8 @@ fn hostile_bytes_get_redis_errors_and_a_closed_connection() {
     ];
     for (bytes, error) in cases {
         let mut client = cluster.client(0);
-        // The command before it is still answered. The server may close before it has read all of it.
+        // The preceding command still gets its reply. The server may close the connection before it has read
+        // all the input.
         client.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
         let _ = client.send_raw(bytes);
         let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(30)]);
@@ -34,7 +35,7 @@ fn a_peer_port_survives_bytes_of_strangers() {
     let cluster = Cluster::start(2);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"*1\r\n$4\r\nPING\r\n", &[0; 100_000]] {
         let mut stranger = Client::try_connect(("127.0.0.1", cluster.nodes[0].peer_port)).unwrap();
-        // It may hang up while we still send, and says nothing that matters.
+        // The server may close the connection mid-send, and its reply is irrelevant.
         let _ = stranger.send_raw(bytes);
         stranger.finish_sending();
         let _ = stranger.rest();
@@ -78,7 +79,7 @@ fn a_string_may_be_as_long_as_the_node_that_is_asked_allows() {
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
     let refusal = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1mb"), Reply::ok());
-    // Each node is the first replica of some.
+    // Each node is the primary of some of these keys.
     for key in 0..10 {
         assert_eq!(client.run(&format!("SETRANGE k{key} 1048575 x")), Reply::Integer(1 << 20));
         assert_eq!(client.run(&format!("APPEND k{key} x")), refusal);

@@ -1,4 +1,4 @@
-//! The shopping cart: two sides of a broken network put different things into it, and nothing is lost.
+//! The Dynamo shopping cart: both sides of a network partition add different items, and none is lost.
 
 use crate::network::Network;
 use crate::processes::FLAGS;
@@ -8,7 +8,7 @@ use crate::verify::pending_hints;
 
 const LEFT: &[usize] = &[0, 1];
 const RIGHT: &[usize] = &[2, 3, 4];
-/// Keys that are asked for, each over a connection of its own.
+/// The number of keys to probe, each over its own connection.
 const PROBES: usize = 20;
 
 struct Broken<'a> {
@@ -47,8 +47,8 @@ impl Stage for Broken<'_> {
 }
 
 impl Broken<'_> {
-    /// What was sent before every worker knew may still end in a time-out, and a client would repeat it. The example
-    /// does not, so this waits until no worker of any node has to learn anything more.
+    /// Waits until every worker of every node has detected the partition. An earlier request may time out,
+    /// and unlike a real client, the example does not retry.
     fn wait_served(&self) {
         for node in &self.cluster.nodes {
             eventually_equals("both sides serve", &PROBES, || {

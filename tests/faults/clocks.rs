@@ -1,5 +1,5 @@
-//! Wall clocks that are an hour wrong, or jump: a small library (`fake_clock.c`) shows a node another time than the
-//! machine's. Its monotonic clock stays what it is, as on a machine whose clock somebody has set.
+//! Wall clocks that are off by an hour, or jump. A preloaded library (`fake_clock.c`) offsets a node's wall
+//! clock and leaves its monotonic clock unchanged, as when an operator sets the system time.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,13 +13,13 @@ use crate::processes::{FLAGS, both_levels};
 use crate::report::conclude;
 use crate::support::{Cluster, Node, Reply, eventually, eventually_equals};
 
-/// Operations of every group between two steps of a scenario.
+/// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
 /// The node whose clock is wrong.
 const WRONG: usize = 1;
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/fake_clock.c");
 
-/// A clock that a test sets.
+/// A wall clock that the test controls.
 pub(crate) struct FakeClock {
     library: PathBuf,
     path: PathBuf,
@@ -27,7 +27,8 @@ pub(crate) struct FakeClock {
 }
 
 impl FakeClock {
-    /// A right clock, kept in `dir`. `None`, loudly, where the library cannot be built.
+    /// Creates a clock without an offset, stored in `dir`. Prints a warning and returns `None` if the library
+    /// cannot be built.
     pub(crate) fn new(dir: &Path) -> Option<FakeClock> {
         let library = dir.join("fake_clock.so");
         let built =
@@ -39,7 +40,7 @@ impl FakeClock {
         };
         if let Some(problem) = problem.or_else(|| (!cfg!(target_os = "linux")).then(|| "not Linux".into())) {
             let name = std::thread::current().name().unwrap_or_default().to_string();
-            // Past the capture of output: whoever runs the tests must see it.
+            // Bypass output capture, so that the skip is visible.
             let _ = writeln!(
                 io::stderr(),
                 "\n*** SKIPPED {name}: no library that changes the clock ({problem}).\n*** It takes Linux and a C compiler.\n"
@@ -53,7 +54,7 @@ impl FakeClock {
         Some(clock)
     }
 
-    /// Sets it so many seconds ahead of the machine's, at once.
+    /// Immediately sets the clock `ahead_seconds` ahead of the system clock.
     fn set(&self, ahead_seconds: i64) {
         self.set_ms(1_000 * ahead_seconds);
     }
@@ -62,14 +63,14 @@ impl FakeClock {
         self.file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
     }
 
-    /// Gives it to `node`.
+    /// Makes `node` use this clock.
     pub(crate) fn give_to(&self, node: &mut Node) {
         node.set_environment("LD_PRELOAD", self.library.to_str().unwrap());
         node.set_environment("FAKE_CLOCK", self.path.to_str().unwrap());
     }
 }
 
-/// Three nodes; the clock of one is `clock`.
+/// Starts three nodes, one of which uses `clock`.
 fn cluster(clock: &FakeClock) -> Cluster {
     Cluster::start_as(3, FLAGS, |index, dir, name| {
         let mut node = Node::new(dir, name);
@@ -97,7 +98,8 @@ fn nothing_acknowledged_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
             wait_for(&cluster, "outvoted");
             progress.wait_for(SOME);
         }
-        // Its clients go elsewhere: what it has stamped must not win over what they write there.
+        // Its clients fail over to other nodes. The versions that it assigned must not win over their later
+        // writes.
         cluster.nodes[WRONG].kill();
         progress.wait_for(SOME);
         clock.set(-3_600);
@@ -129,7 +131,7 @@ fn a_wrong_clock_is_shown_by_its_node_and_by_the_others_and_does_not_expire_keys
     cluster.nodes[WRONG].wait_for_log("ms ahead of those of most members");
     cluster.nodes[0].wait_for_log("a peer's wall clock is");
     assert_eq!(right.status("clock"), "agreed");
-    // What expires in a minute is alive wherever it is asked for, and for a minute.
+    // A key with a TTL of one minute exists, and reports that TTL, through both nodes.
     assert_eq!(right.run("SET from-right v EX 60"), Reply::ok());
     assert_eq!(wrong.run("SET from-wrong v EX 60"), Reply::ok());
     for client in [&mut wrong, &mut right] {
@@ -141,7 +143,7 @@ fn a_wrong_clock_is_shown_by_its_node_and_by_the_others_and_does_not_expire_keys
     }
 }
 
-/// The only node there is believes its clock, and yet stamps nothing below what it has acknowledged.
+/// A single node trusts its own clock, but never assigns a version below one that it has acknowledged.
 #[test]
 fn a_node_alone_whose_clock_was_set_back_while_it_was_down_goes_on_where_it_was() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Disks that are full: reads and deletions go on, writes say why they do not, and return with the space.
+//! Full disks: reads and deletes keep working, and writes fail with an explanation until space is freed.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -12,14 +12,15 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 
 const MISCONF: &str = "MISCONF the disk is full";
 const VALUE_BYTES: usize = 100_000;
-/// Small memtables: there is not much room for them. Merging a few of their files takes less than the reserve.
+/// Small memtables, because the disk is small. Compacting a few of their SST files takes less space than the
+/// reserve.
 const FLAGS: [&str; 4] = ["--memtable-size", "4mb", "--disk-reserve", "40mb"];
 
-/// A file system of its own for the store of one node.
+/// A dedicated file system for one node's store.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// One of `mebibytes`; `None`, loudly, where the system does not permit it.
+    /// Mounts a file system of `mebibytes`. Prints a warning and returns `None` if mounting is not permitted.
     fn mount(dir: PathBuf, mebibytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(&dir).unwrap();
         let options = format!("size={mebibytes}m");
@@ -27,7 +28,7 @@ impl SmallDisk {
             return Some(SmallDisk(dir));
         }
         let name = std::thread::current().name().unwrap_or_default().to_string();
-        // Past the capture of output: whoever runs the tests must see it.
+        // Bypass output capture, so that the skip is visible.
         let _ = writeln!(io::stderr(), "\n*** SKIPPED {name}: it takes root to mount a file system.\n");
         None
     }
@@ -36,7 +37,8 @@ impl SmallDisk {
         assert!(mount(&["-o", &format!("remount,size={mebibytes}m")], &self.0));
     }
 
-    /// Leaves so much room at most, and answers the file to be removed, which has this number.
+    /// Fills the disk until at most `mebibytes` are free. Returns the path of the filler file, whose name
+    /// includes `number`.
     fn fill(&self, mebibytes: u64, number: usize) -> PathBuf {
         let path = self.0.join(format!("filler{number}"));
         let mut file = File::create(&path).unwrap();
@@ -52,7 +54,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Also while a node still runs there, if its test has failed.
+        // Unmount lazily, because a node may still be running if its test has failed.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
@@ -61,7 +63,7 @@ fn mount(arguments: &[&str], dir: &Path) -> bool {
     Command::new("mount").args(arguments).arg(dir).output().is_ok_and(|output| output.status.success())
 }
 
-/// A value of `number` that does not compress.
+/// An incompressible value derived from `number`.
 fn value(number: usize) -> Vec<u8> {
     let mut state = number as u64 + 1;
     let word = || {
@@ -83,13 +85,13 @@ fn set(client: &mut Client, number: usize) -> Reply {
     client.call(&[b"SET", key(number).as_bytes(), &value(number)])
 }
 
-/// `line` is refused for want of room.
+/// Asserts that `line` is rejected because the disk is full.
 fn expect_refused(client: &mut Client, line: &str) {
     let reply = client.run(line);
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with(MISCONF)), "{line}: {reply:?}");
 }
 
-/// Writes keys from `first` on until one is refused. Answers that.
+/// Writes keys starting at `first` until a write is rejected. Returns the number of the rejected key.
 fn fill_up(client: &mut Client, first: usize) -> usize {
     for number in first..first + 100_000 {
         let reply = set(client, number);
@@ -101,7 +103,7 @@ fn fill_up(client: &mut Client, first: usize) -> usize {
     panic!("the disk takes everything");
 }
 
-/// A node alone with its store on a disk of `mebibytes`, which has a key `counter`.
+/// Starts a single node with its store on a disk of `mebibytes`, and writes the key `counter`.
 fn serve_on(mebibytes: u32) -> Option<(TempDir, Node, SmallDisk, Client)> {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
@@ -124,7 +126,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
     let refused = fill_up(&mut client, 0);
     assert!(refused > 200, "{refused}");
     expect(&mut client, 0..refused);
-    // Merging, which begins now, frees room: somebody else takes that.
+    // Compaction starts now and frees space, which the filler files consume.
     let mut others = Vec::new();
     let mut refusals = 0;
     eventually("it is full for good", || {
@@ -142,7 +144,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
     let info = client.run("INFO gyre").text();
     assert!(info.contains("health:unavailable"), "nobody else takes its writes: {info}");
 
-    // Somebody else takes the rest: there is not a byte left.
+    // Fill the remaining space, down to the last byte.
     others.push(disk.fill(0, others.len()));
     expect(&mut client, 0..refused);
     expect_refused(&mut client, "SET other v");
@@ -168,7 +170,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
     expect(&mut client, 0..refused);
 }
 
-/// To merge what is left takes room as well, and there is little.
+/// Compacting the remaining data needs space too, and little is free.
 #[test]
 fn what_a_user_deletes_makes_room() {
     let Some((_dir, _node, _disk, mut client)) = serve_on(160) else { return };
@@ -187,7 +189,7 @@ fn what_a_user_deletes_makes_room() {
 #[test]
 fn others_take_the_writes_of_a_node_whose_disk_is_full() {
     let disk = RefCell::new(None);
-    // Hints are replayed once nothing of their time can be under way.
+    // Hints are replayed only once no request from their time can still be in flight.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_as(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
@@ -202,7 +204,7 @@ fn others_take_the_writes_of_a_node_whose_disk_is_full() {
         let nodes = client.run("GYRE STATUS").field("nodes").cloned().unwrap().array();
         nodes.iter().filter(|node| node.field("health") == Some(&Reply::bulk("full"))).count()
     };
-    // More than twice what fits there, through all nodes: nobody notices.
+    // Write more than twice the disk's capacity, through all nodes. No client sees an error.
     let keys = 1_500;
     for number in 0..keys {
         assert_eq!(set(&mut clients[number % 3], number), Reply::ok(), "{number}");
@@ -215,7 +217,7 @@ fn others_take_the_writes_of_a_node_whose_disk_is_full() {
     }
     disk.enlarge(1_000);
     eventually_equals("there is room", &0, || health(&mut clients[0]));
-    // It is given what it has missed, and then knows all by itself.
+    // The node receives the writes that it missed, and can then serve all keys alone.
     let status = "GYRE HINTS";
     for client in &mut clients[..2] {
         eventually("hints are replayed", || {

@@ -1,4 +1,5 @@
-//! A node misses much and nobody keeps hints: repair alone makes replicas equal.
+//! Replica drift: a node misses many writes while hints are disabled, and anti-entropy alone makes the
+//! replicas converge.
 
 use std::io::{self, Write};
 use std::thread;
@@ -11,9 +12,9 @@ const KEYS: usize = 200_000;
 const CHANGED: usize = 100_000;
 const DELETED: usize = 10_000;
 const PIPELINE: usize = 1_000;
-/// Records a second. By default it is a tenth of that, and takes ten times as long.
+/// The repair rate in records per second. The default is a tenth of this, and would take ten times as long.
 const RATE: &str = "20000";
-/// Longer than it may take on a crowded machine.
+/// A timeout that is sufficient even on a busy machine.
 const TIME_MAX: Duration = Duration::from_secs(300);
 
 fn key(number: usize) -> String {
@@ -38,13 +39,13 @@ fn number(reply: &Reply, name: &str) -> i64 {
     reply.field(name).cloned().map_or(0, Reply::integer)
 }
 
-/// What all nodes count, since they started.
+/// The bytes and rows that anti-entropy on `nodes` has sent since they started.
 fn sums(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
     let sum = |name: &str| nodes.iter().map(|&node| number(&status(cluster, node), name)).sum();
     (sum("bytes-sent"), sum("rows-sent"))
 }
 
-/// Whether no node has anything left to compare, and none has a mark.
+/// Whether anti-entropy is idle on all nodes, and no slot is marked for repair.
 fn is_done(cluster: &Cluster) -> bool {
     (0..cluster.nodes.len()).all(|node| {
         let status = status(cluster, node);
@@ -56,7 +57,7 @@ fn is_done(cluster: &Cluster) -> bool {
 
 fn wait_done(cluster: &Cluster) -> Duration {
     let started = Instant::now();
-    // Marks are read every few seconds: it is done when it stays so.
+    // Repair marks are polled every few seconds, so the state must persist to count as done.
     let mut done_since: Option<Instant> = None;
     while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
         assert!(started.elapsed() < TIME_MAX, "not done: {:?}", status(cluster, 0));
@@ -70,7 +71,7 @@ fn wait_done(cluster: &Cluster) -> Duration {
 fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-rate", RATE]);
     send(&cluster, (0..KEYS).map(|n| format!("SET {} before-{n}", key(n))));
-    // What is under way arrives; nobody has missed anything yet.
+    // Let in-flight writes arrive. No replica has missed a write yet.
     wait_done(&cluster);
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);
@@ -86,7 +87,7 @@ fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
     let took = wait_done(&cluster);
     let after = sums(&cluster, &[0, 1, 2]);
     let (bytes, rows) = (after.0 - before.0, after.1 - before.1);
-    // Each replica is asked what it holds, which repairs nothing.
+    // Inspect each replica directly, which does not trigger read repair.
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     let differing = disagreeing(&mut cluster.client(1), &keys);
     assert!(differing.is_empty(), "{} keys differ, such as {}", differing.len(), differing[0]);
@@ -98,7 +99,7 @@ fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
     for n in (0..DELETED).step_by(31) {
         assert_eq!(returned.run(&format!("GET {}", key((CHANGED + n) * 17 % KEYS))), Reply::Null);
     }
-    // Past the capture of output: these numbers are what the run is for.
+    // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(
         io::stderr(),
         "\nof {KEYS} keys {CHANGED} were changed and {DELETED} deleted while a node was down, without hints; equal \

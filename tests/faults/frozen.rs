@@ -1,4 +1,5 @@
-//! A frozen node costs the clients of the others a second: they are answered by then, and served from then on.
+//! A frozen node delays the clients of other nodes by one second: pending requests get a reply by then, and
+//! later requests succeed.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,11 +9,12 @@ use crate::processes::{FLAGS, addresses};
 use crate::report::conclude;
 use crate::support::{Client, Cluster, Reply};
 
-/// By then nobody fails any more for a node or a link that does not answer: a second, and what a busy machine adds.
+/// After this time, an unresponsive node or link no longer fails requests: one second, plus a margin for a
+/// busy machine.
 pub(crate) const NOTICED_WITHIN: Duration = Duration::from_millis(1_800);
-/// How long it stays frozen: gossip does not take it for dead.
+/// How long the node stays frozen: too short for gossip to mark it down.
 const FROZEN_FOR: Duration = Duration::from_secs(8);
-/// Operations of every group between two steps of a scenario.
+/// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
 
 #[test]
@@ -36,14 +38,14 @@ fn a_frozen_node_costs_the_clients_of_the_others_a_second() {
     conclude("SIGSTOP, clients of the others", &mut cluster, groups).expect_prompt(&served);
 }
 
-/// Nobody has asked anything since the node froze: the first command must not have to find out.
+/// No request was sent since the node froze. Failure detection must not depend on the first command failing.
 #[test]
 fn a_node_that_froze_unnoticed_fails_no_command() {
     let cluster = Cluster::start_with(3, FLAGS);
     cluster.nodes[1].freeze();
     thread::sleep(NOTICED_WITHIN);
     for node in [0, 2] {
-        // Connections go to the workers in turn.
+        // Connections are assigned to workers round-robin.
         let mut clients: Vec<Client> = (0..4).map(|_| cluster.client(node)).collect();
         for key in 0..40 {
             let client = &mut clients[key % 4];

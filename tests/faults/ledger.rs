@@ -1,23 +1,24 @@
-//! What clients remember: which writes were acknowledged, which may have happened, and when something succeeded.
+//! The clients' record of a run: which writes were acknowledged, which have an unknown outcome, and when
+//! operations succeeded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::load::Group;
 
-/// A pause between two successes counts as a time of unavailability from this length on.
+/// The shortest gap between two successful operations that counts as unavailability.
 const UNAVAILABLE_MIN: Duration = Duration::from_millis(100);
 
-/// A key that one client writes, with ascending numbers.
+/// A key that a single client writes, with increasing numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Register {
     pub(crate) key: String,
     /// The newest acknowledged value; 0 before the first.
     pub(crate) acknowledged: u64,
-    /// The newest value that was sent, whatever became of it.
+    /// The newest value that was sent, regardless of the outcome.
     pub(crate) attempted: u64,
-    /// A request was lost without a reply: a frozen node may execute it at any time, with a version newer than that of
-    /// later writes. So nothing is written to this key any more, and what it ends with stays decidable.
+    /// Set when a request got no reply. A frozen node may execute it at any time, with a newer version than
+    /// later writes, so the client stops writing this key to keep its final value checkable.
     pub(crate) retired: bool,
 }
 
@@ -26,7 +27,7 @@ impl Register {
         Register { key, acknowledged: 0, attempted: 0, retired: false }
     }
 
-    /// Whether `value` is what a client may find: the newest acknowledged write, or one sent later.
+    /// Whether a read may return `value`: the newest acknowledged write, or one sent later.
     pub(crate) fn allows(&self, value: u64) -> bool {
         (self.acknowledged..=self.attempted).contains(&value)
     }
@@ -36,7 +37,7 @@ impl Register {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counter {
     pub(crate) acknowledged: u64,
-    /// Acknowledged or of unknown fate.
+    /// Increments that were acknowledged or have an unknown outcome.
     pub(crate) attempted: u64,
 }
 
@@ -47,7 +48,7 @@ impl Counter {
     }
 }
 
-/// The counters of all `groups`, those of one name summed up.
+/// The counters of all `groups`, summed by key.
 pub(crate) fn all_counters(groups: &[GroupLedger]) -> BTreeMap<String, Counter> {
     let mut sums: BTreeMap<String, Counter> = BTreeMap::new();
     for (key, counter) in groups.iter().flat_map(|group| &group.ledger.counters) {
@@ -56,18 +57,18 @@ pub(crate) fn all_counters(groups: &[GroupLedger]) -> BTreeMap<String, Counter> 
     sums
 }
 
-/// How attempts ended that did not succeed.
+/// Counts of failed attempts, by cause.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Failures {
-    /// `-UNAVAILABLE`: refused, nothing was sent.
+    /// `-UNAVAILABLE`: rejected before anything was sent.
     pub(crate) unavailable: u64,
-    /// `-TIMEOUT`: it may have happened.
+    /// `-TIMEOUT`: the outcome is unknown.
     pub(crate) timeout: u64,
-    /// Refused or reset connections, and replies that did not come.
+    /// Refused or reset connections, and missing replies.
     pub(crate) connection: u64,
 }
 
-/// What one client, or all of a group, remember.
+/// The record of one client, or of all clients in a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     pub(crate) registers: Vec<Register>,
@@ -75,16 +76,16 @@ pub(crate) struct Ledger {
     /// Operations acknowledged, reads included.
     pub(crate) acknowledged: u64,
     pub(crate) failures: Failures,
-    /// Operations that failed however often they were tried, on every node.
+    /// Operations that failed on every retry and on every node.
     pub(crate) given_up: u64,
-    /// Reads that answered less than was acknowledged to the same client before.
+    /// Reads that returned less than a value previously acknowledged to the same client.
     pub(crate) stale: u64,
     /// Replies that no fault explains.
     pub(crate) unexpected: Vec<String>,
     pub(crate) successes: Vec<Instant>,
-    /// The longest an operation took, attempts on several nodes included.
+    /// The highest latency of an operation, including retries on other nodes.
     pub(crate) slowest: Duration,
-    /// The longest that a node took to answer, well or not.
+    /// The longest time that a node took to reply, with a result or an error.
     pub(crate) longest_attempt: Duration,
     /// When attempts failed.
     pub(crate) failed_at: Vec<Instant>,
@@ -122,7 +123,7 @@ impl Ledger {
         self.slowest = self.slowest.max(now - began);
     }
 
-    /// Takes in what another client of the group remembers.
+    /// Merges in the ledger of another client of the group.
     pub(crate) fn add(&mut self, other: Ledger) {
         self.registers.extend(other.registers);
         for (key, counter) in other.counters {
@@ -143,7 +144,7 @@ impl Ledger {
 }
 
 impl GroupLedger {
-    /// The times, in order, in which no operation of any client of the group succeeded.
+    /// The lengths of the gaps in which no operation of the group succeeded, in chronological order.
     pub(crate) fn unavailable(&self) -> Vec<Duration> {
         let mut times = self.ledger.successes.clone();
         times.push(self.began);

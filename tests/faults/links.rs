@@ -1,4 +1,5 @@
-//! Networks break: partitions, loss, delay. In network namespaces; skipped, loudly, where these cannot be made.
+//! Network faults: partitions, packet loss and delay. The tests use network namespaces, and are skipped with
+//! a warning if these cannot be created.
 
 use std::thread;
 use std::time::Duration;
@@ -9,12 +10,13 @@ use crate::processes::{FLAGS, both_levels};
 use crate::report::conclude;
 use crate::wire::Condition;
 
-/// How long a network stays broken: shorter than peers keep a silent link, and longer.
+/// Partition durations: one shorter and one longer than the timeout after which peers close a silent
+/// connection.
 const SHORT: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(15);
-/// Operations of every group between two steps of a scenario.
+/// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
-/// Breaks the network of three nodes by `harm` under load, for `time`.
+/// Runs three nodes under load, applies `harm` to their network, and heals it after `time`.
 fn broken(scenario: &str, time: Duration, harm: impl FnOnce(&Network)) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(FLAGS);
@@ -50,7 +52,7 @@ fn a_node_that_hears_but_is_not_heard_costs_no_acknowledged_write() {
     broken("one way: nobody hears a node", SHORT, |network| network.cut_one_way(&[2], &[0, 1]));
 }
 
-/// Puts `condition` in force between all nodes while every group has `operations` done.
+/// Applies `condition` between all nodes until every group has completed `operations` operations.
 fn impaired(scenario: &str, condition: Condition, operations: u64) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(FLAGS);

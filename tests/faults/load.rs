@@ -1,4 +1,5 @@
-//! Load: clients that write, count and read, move to another node when one fails, and remember what came of it.
+//! The load generator: clients that write, increment and read, fail over to another node on errors, and
+//! record each outcome.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,20 +9,22 @@ use std::time::{Duration, Instant};
 use crate::ledger::{Counter, GroupLedger, Ledger, Register};
 use crate::support::{Client, Reply, eventually};
 
-/// How long a client waits for a connection or a reply: longer than servers let a request take.
+/// The client's timeout for a connection or a reply. It is longer than the time that servers allow for a
+/// request.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(2_500);
-/// How long a client tries to get one operation done before it gives up.
+/// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
-/// Between two operations of a client: keeps the two cores of a small machine from being the fault.
+/// The pause between two operations of a client, so that CPU overload on a two-core machine does not become
+/// the fault.
 const PACE: Duration = Duration::from_millis(5);
-/// Between two attempts of one operation.
+/// The delay before a retry.
 const RETRY: Duration = Duration::from_millis(20);
-/// Registers that a client writes in turn.
+/// The number of registers that a client writes round-robin.
 const REGISTERS: usize = 20;
-/// Counters that the clients of a group increment in turn.
+/// The number of counters that the clients of a group increment round-robin.
 const COUNTERS: usize = 20;
 
-/// Consistency of reads and writes.
+/// The consistency level of reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
     One,
@@ -39,15 +42,17 @@ impl Level {
     }
 }
 
-/// What clients do. Increments are forwarded to the key's first live replica, so they suffer otherwise than the rest: a
-/// client that waits for one must not hide how reads and writes fare.
+/// A client's workload. Increments are forwarded to the key's primary, so faults affect them differently.
+/// They run in separate clients, so that a blocked increment does not hide the availability of reads and
+/// writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// SET, and GET.
+    /// SET and GET.
     Registers,
     /// INCR.
     Counters,
-    /// SET NX, APPEND and DEL. What they leave is not verified: two nodes may lead a key for a moment.
+    /// SET NX, APPEND and DEL. The resulting values are not verified, because a key may briefly have two
+    /// primaries.
     Changes,
 }
 
@@ -61,44 +66,44 @@ impl Work {
     }
 }
 
-/// Clients of one level that do the same work and know the same nodes.
+/// Clients with the same consistency level, workload and nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// Where its clients are, if there are several groups of one level and work.
+    /// The clients' side of a partition, if several groups have the same level and workload.
     pub(crate) side: &'static str,
     pub(crate) level: Level,
     pub(crate) work: Work,
-    /// The nodes that its clients use; each begins at another one.
+    /// The nodes that the clients use. Each client starts at a different one.
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) clients: usize,
 }
 
 impl Group {
-    /// As many clients as `nodes`, of each work at each of `levels`.
+    /// Creates a register group and a counter group for each of `levels`, each with one client per node.
     pub(crate) fn of_each(levels: &[Level], nodes: &[SocketAddr]) -> Vec<Group> {
         let of = |level, work| Group { side: "", level, work, clients: nodes.len(), nodes: nodes.to_vec() };
         levels.iter().flat_map(|level| [of(*level, Work::Registers), of(*level, Work::Counters)]).collect()
     }
 
-    /// The same group, told from others of its level and work by `side`.
+    /// Labels the group with `side`, to distinguish it from others with the same level and workload.
     pub(crate) fn on(self, side: &'static str) -> Group {
         Group { side, ..self }
     }
 
-    /// What tells the group from others, and its registers.
+    /// The group's unique name, which also prefixes its register keys.
     pub(crate) fn name(&self) -> String {
         format!("{} {}", self.common_name(), self.side).trim().replace(' ', "-")
     }
 
-    /// What tells its counters from others. Sides increment the same ones.
+    /// The prefix of the group's counter keys. Groups on different sides increment the same counters.
     fn common_name(&self) -> String {
         format!("{} {}", self.level.name(), self.work.name()).replace([' ', ','], "-").to_lowercase()
     }
 }
 
-/// What the load has done so far, for whoever makes the faults.
+/// The progress of the load, shared with the code that injects faults.
 pub(crate) struct Progress {
-    /// Operations of each group.
+    /// Acknowledged operations, per group.
     acknowledged: Vec<AtomicU64>,
     stop: AtomicBool,
 }
@@ -115,7 +120,7 @@ impl Progress {
     }
 }
 
-/// Ends the load when the fault has been made, or has failed.
+/// Stops the load when fault injection returns or panics.
 struct StopAtEnd<'a>(&'a Progress);
 
 impl Drop for StopAtEnd<'_> {
@@ -124,7 +129,7 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-/// Runs the clients of `groups` while `fault` runs. Answers what each group remembers.
+/// Runs the clients of `groups` while `fault` runs. Returns the ledger of each group.
 pub(crate) fn run(groups: &[Group], fault: impl FnOnce(&Progress)) -> Vec<GroupLedger> {
     let progress = Progress {
         acknowledged: groups.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -158,25 +163,26 @@ enum Attempt {
     Done(Reply),
     /// Nothing was sent to any replica.
     Refused,
-    /// The coordinator has given up: what it wrote has a version from before.
+    /// The coordinator timed out. Any row that it wrote has a version from before the timeout.
     TimedOut,
-    /// Nobody knows, and a frozen node may still execute it. `sent` tells whether the request had left.
+    /// The outcome is unknown, and a frozen node may still execute the request. `sent` is whether the request
+    /// was sent.
     Lost {
         sent: bool,
     },
 }
 
 struct LoadClient<'a> {
-    /// The number of its group.
+    /// The index of the client's group.
     index: usize,
     group: &'a Group,
-    /// Its number in the group.
+    /// The client's index within the group.
     number: usize,
     progress: &'a Progress,
-    /// The node it uses, by its place in the group's list.
+    /// The current node, as an index into the group's nodes.
     at: usize,
     connection: Option<Client>,
-    /// Registers that it goes on writing.
+    /// The registers that are not retired.
     registers: Vec<Register>,
     registers_made: usize,
     ledger: Ledger,
@@ -204,12 +210,12 @@ impl<'a> LoadClient<'a> {
         Register::new(format!("{}:{}:{}", self.group.name(), self.number, self.registers_made))
     }
 
-    /// Works until told to stop.
+    /// Runs operations until the stop flag is set.
     fn run(mut self) -> Ledger {
         let mut step = 0;
         while !self.progress.stop.load(Ordering::Relaxed) {
             match self.group.work {
-                // Each is written twice, then read.
+                // Each register is written twice, then read.
                 Work::Registers if step % 3 < 2 => self.write(step / 3 % REGISTERS),
                 Work::Registers => self.read(step / 3 % REGISTERS),
                 Work::Counters => self.count(step % COUNTERS),
@@ -275,7 +281,8 @@ impl<'a> LoadClient<'a> {
         });
     }
 
-    /// Reads a register of its own; only this client writes it, so it knows the least that it must find.
+    /// Reads one of the client's own registers. The client is the only writer, so it knows the lowest valid
+    /// value.
     fn read(&mut self, slot: usize) {
         let line = format!("GET {}", self.registers[slot].key);
         self.operate(&line, |client, attempt| {
@@ -288,8 +295,9 @@ impl<'a> LoadClient<'a> {
         });
     }
 
-    /// Tries `line` on one node after another until it is done or [`OPERATION_TIME_MAX`] is over. `note` sees the end of
-    /// every attempt, and answers whether the reply is one that the command may have. Answers whether it was done.
+    /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
+    /// whether it succeeded. `note` is called after every attempt, and returns whether the reply is valid for
+    /// the command.
     fn operate(&mut self, line: &str, mut note: impl FnMut(&mut Self, &Attempt) -> bool) -> bool {
         let began = Instant::now();
         while began.elapsed() < OPERATION_TIME_MAX {
@@ -321,7 +329,7 @@ impl<'a> LoadClient<'a> {
         false
     }
 
-    /// Goes to the next node.
+    /// Fails over to the next node.
     fn move_on(&mut self) {
         if self.group.nodes.len() > 1 {
             self.at = (self.at + 1) % self.group.nodes.len();
@@ -342,7 +350,7 @@ impl<'a> LoadClient<'a> {
         }
     }
 
-    /// A connection to the present node at the level of the group.
+    /// Connects to the current node and sets the group's consistency level.
     fn connect(&self) -> Option<Client> {
         let mut client = Client::connect_within(self.group.nodes[self.at], REPLY_TIME_MAX).ok()?;
         let reply = client.try_run(&format!("CONSISTENCY {}", self.group.level.name())).ok()?;
@@ -351,7 +359,7 @@ impl<'a> LoadClient<'a> {
     }
 }
 
-/// The number that a GET or INCR answers; 0 for a key that does not exist.
+/// The number in a GET or INCR reply; 0 for a missing key.
 pub(crate) fn number(reply: &Reply) -> Option<u64> {
     match reply {
         Reply::Null => Some(0),

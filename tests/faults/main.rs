@@ -1,14 +1,16 @@
-//! Fault tests: real `gyre server` processes under real load, while processes die or freeze and networks break.
+//! Fault injection tests: real `gyre server` processes under load, while processes crash or freeze and the
+//! network fails.
 //!
-//! Each scenario runs clients against the cluster ([`load`]), does its harm, waits until the cluster is whole again, and
-//! then asks every replica for every acknowledged write ([`verify`]): none may be lost. A table on standard error tells
-//! what was acknowledged, what failed and how, and for how long nothing succeeded.
+//! Each scenario runs clients against the cluster ([`load`]), injects its faults, waits for the cluster to
+//! recover, and then checks that every replica has every acknowledged write ([`verify`]). A table on standard
+//! error reports the acknowledged operations, the failures by cause, and the periods of unavailability.
 //!
-//! The scenarios in [`history`] instead record every operation, and check the history for isolation anomalies.
+//! The scenarios in [`history`] instead record every operation, and check the history for isolation
+//! anomalies.
 //!
-//! Faults of processes run on loopback ([`processes`]). Faults of the network run in network namespaces ([`network`]),
-//! which takes root and Linux; without them these scenarios say loudly that they were skipped. Long scenarios are
-//! ignored by default: `make faults` runs all.
+//! Process faults run on loopback ([`processes`]). Network faults run in network namespaces ([`network`]),
+//! which require root and Linux; without them, those scenarios print a warning and are skipped. Long
+//! scenarios are ignored by default; `make faults` runs all of them.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

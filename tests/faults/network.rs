@@ -1,7 +1,8 @@
-//! A network of namespaces, made for one test and removed after it, whose links can be cut, slowed and made lossy.
+//! A per-test network of Linux namespaces, whose links can be cut, delayed or made lossy.
 //!
-//! Each node gets a namespace with one device and an address of its own, 198.18.n.1 and up (the range that RFC 2544
-//! keeps for tests). This process is a host too: its clients reach every node, whatever happens between the nodes.
+//! Each node gets a namespace with one device and its own address, from 198.18.n.1 up (the range that RFC
+//! 2544 reserves for benchmarks). The test process is a host too: its clients reach every node, regardless of
+//! faults between the nodes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,12 +14,12 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use crate::support::{Cluster, Node};
 use crate::wire::{Condition, Wire, tun_device};
 
-/// Last byte of the address of this process.
+/// The last byte of the test process's address.
 const CLIENTS: u8 = 254;
-/// A namespace and the device in it are named `gy<process>-<network>-<host>`: 15 bytes at most.
+/// A namespace and its device are named `gy<process>-<network>-<host>`, in at most 15 bytes.
 const PREFIX: &str = "gy";
 
-/// Namespaces, a node each, and the wire between them.
+/// One namespace per node, and the switch that connects them.
 pub(crate) struct Network {
     subnet: u8,
     namespaces: Vec<String>,
@@ -28,14 +29,15 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// A network for `nodes` nodes; `None`, loudly, where the system does not permit it.
+    /// Creates a network for `nodes` nodes. Prints a warning and returns `None` if the system does not permit
+    /// it.
     pub(crate) fn start(nodes: usize) -> Option<Network> {
         remove_leftovers();
         match Network::try_start(nodes) {
             Ok(network) => Some(network),
             Err(reason) => {
                 let name = std::thread::current().name().unwrap_or_default().to_string();
-                // Past the capture of output: whoever runs the tests must see it.
+                // Bypass output capture, so that the skip is visible.
                 let _ = writeln!(
                     io::stderr(),
                     "\n*** SKIPPED {name}: network namespaces cannot be made here ({reason}).\n*** It takes Linux, \
@@ -50,7 +52,7 @@ impl Network {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let process = std::process::id();
-        // Another run at the same time most likely has another one.
+        // A concurrent test run most likely gets a different subnet.
         let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
         let name = |host: usize| format!("{PREFIX}{process}-{number}-{host}");
         let device = |name: &str| tun_device(name).map_err(|error| format!("a TUN device: {error}"));
@@ -79,7 +81,7 @@ impl Network {
         Ok(Network { subnet, namespaces: std::mem::take(&mut made.0), own_device, wire })
     }
 
-    /// A formed cluster with a node in each namespace, all with `flags`.
+    /// Starts a cluster with one node in each namespace, all with `flags`, and waits for it to bootstrap.
     pub(crate) fn cluster(&self, flags: &[&str]) -> Cluster {
         let needed = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
         Cluster::start_as(
@@ -91,7 +93,7 @@ impl Network {
         )
     }
 
-    /// Puts `condition` in force for what nodes of `from` send to nodes of `to`.
+    /// Applies `condition` to packets from the nodes in `from` to the nodes in `to`.
     pub(crate) fn set(&self, from: &[usize], to: &[usize], condition: Condition) {
         for from in from {
             for to in to.iter().filter(|to| *to != from) {
@@ -100,24 +102,24 @@ impl Network {
         }
     }
 
-    /// Nothing passes between the nodes of `one` and of `other`.
+    /// Drops all packets between the nodes in `one` and the nodes in `other`.
     pub(crate) fn cut(&self, one: &[usize], other: &[usize]) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
-    /// Nothing that nodes of `from` send reaches nodes of `to`.
+    /// Drops all packets from the nodes in `from` to the nodes in `to`.
     pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
         self.set(from, to, Condition { cut: true, ..Condition::default() });
     }
 
-    /// `condition` holds between any two nodes.
+    /// Applies `condition` between every pair of nodes.
     pub(crate) fn set_all(&self, condition: Condition) {
         let nodes: Vec<usize> = (0..self.namespaces.len()).collect();
         self.set(&nodes, &nodes, condition);
     }
 
-    /// The network between the nodes is whole again.
+    /// Removes all network faults.
     pub(crate) fn heal(&self) {
         self.set_all(Condition::default());
     }
@@ -125,7 +127,8 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // The nodes have been ended before. The devices first: whoever reads one learns at once that it is gone.
+        // The nodes have already stopped. Delete the devices first, so that threads reading from them fail
+        // immediately.
         for name in &self.namespaces {
             say_if_failed(&ip(&["-n", name, "link", "delete", name]));
             say_if_failed(&ip(&["netns", "delete", name]));
@@ -135,7 +138,8 @@ impl Drop for Network {
     }
 }
 
-/// Namespaces made so far, removed again if the rest cannot be made. Devices go with their files.
+/// The namespaces created so far, which are deleted if the rest of the setup fails. A device is deleted when
+/// its file is closed.
 #[derive(Default)]
 struct Made(Vec<String>);
 
@@ -163,7 +167,7 @@ fn host_byte(host: usize) -> u8 {
     u8::try_from(host + 1).unwrap()
 }
 
-/// Runs `ip` with `arguments`. Answers what it prints.
+/// Runs `ip` with `arguments` and returns its output.
 fn ip(arguments: &[&str]) -> Result<String, String> {
     let output = Command::new("ip").args(arguments).output().map_err(|error| format!("ip: {error}"))?;
     if output.status.success() {

@@ -1,4 +1,4 @@
-//! Processes die, freeze and restart.
+//! Process faults: crashes, freezes and restarts.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -8,9 +8,10 @@ use crate::load::{self, Group, Level};
 use crate::report::{Report, conclude};
 use crate::support::{Cluster, Node, Reply};
 
-/// Servers are as patient as in production, not as on a crowded machine.
+/// Production timeouts, instead of the longer ones that tests use on a busy machine.
 pub(crate) const FLAGS: &[&str] = &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
-/// Operations of every group between two steps of a scenario: there is load before, during and after a fault.
+/// The number of operations that each group completes between two steps of a scenario, so that there is load
+/// before, during and after a fault.
 const SOME: u64 = 60;
 
 pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
@@ -22,7 +23,7 @@ pub(crate) fn both_levels(cluster: &Cluster) -> Vec<Group> {
     Group::of_each(&[Level::One, Level::Quorum], &addresses(cluster))
 }
 
-/// Kills one node after the other, `rounds` times, restarting each while the load goes on.
+/// Kills and restarts one node after another under load, `rounds` times.
 fn kill_in_a_loop(rounds: usize) {
     let mut cluster = Cluster::start_with(3, FLAGS);
     let groups = load::run(&both_levels(&cluster), |progress| {
@@ -75,7 +76,8 @@ fn a_node_frozen_for_60_s_costs_no_acknowledged_write() {
     freeze(Duration::from_secs(60));
 }
 
-/// Stops and starts one node after the other, in order, while clients of `levels` work. No operation fails for good.
+/// Gracefully restarts one node after another while clients run at `levels`. Every operation must eventually
+/// succeed.
 pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
     let mut cluster = Cluster::start_with(3, FLAGS);
     let groups = load::run(&Group::of_each(levels, &addresses(&cluster)), |progress| {

@@ -1,4 +1,4 @@
-//! The end of every scenario: verification, the table, and what must hold whatever the fault.
+//! The end of every scenario: verification, the result table, and the assertions that hold under every fault.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -14,16 +14,16 @@ const HEADER: &str = "\
 unavailable for, ms | slowest, ms |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
-/// A second, and what a busy machine adds.
+/// One second, plus a margin for a busy machine.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_800);
 
-/// A scenario that has ended, group by group.
+/// The results of a scenario, per group.
 pub(crate) struct Report {
     pub(crate) groups: Vec<(GroupLedger, Verdict)>,
 }
 
 impl Report {
-    /// Whatever failed was done in the end, on the same node or on another.
+    /// Asserts that every failed operation succeeded on a retry, on the same node or another.
     pub(crate) fn expect_all_done(&self) {
         for (group, _) in &self.groups {
             let name = group.group.name();
@@ -31,7 +31,8 @@ impl Report {
         }
     }
 
-    /// No node took much longer than a second to answer, well or not, and during `served` nothing failed.
+    /// Asserts that no reply, including errors, took much longer than a second, and that no attempt failed
+    /// during `served`.
     pub(crate) fn expect_prompt(&self, served: &Range<Instant>) {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
@@ -42,7 +43,7 @@ impl Report {
         }
     }
 
-    /// Hints have brought every replica up to date before anything was read.
+    /// Asserts that hinted handoff had updated every replica before any read repair.
     pub(crate) fn expect_nothing_behind(&self) {
         for (group, verdict) in &self.groups {
             assert_eq!(verdict.behind, 0, "{}: replicas differed until they were read", group.group.name());
@@ -50,8 +51,8 @@ impl Report {
     }
 }
 
-/// Waits until the cluster is whole and no node keeps a hint, verifies every acknowledged write on every replica, prints the table, and checks
-/// that nothing was lost and nothing answered what it must not.
+/// Waits until the cluster has recovered and all hints are delivered, verifies every acknowledged write on
+/// every replica, and prints the result table. Asserts that no write was lost and no reply was invalid.
 pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupLedger>) -> Report {
     cluster.wait_formed();
     eventually_equals("all hints are handed over", &0, || pending_hints(cluster));
@@ -64,13 +65,13 @@ pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupL
         })
         .collect();
     let rows: Vec<String> = groups.iter().map(|(group, verdict)| row(scenario, group, verdict)).collect();
-    // Past the capture of output: these numbers are what the run is for.
+    // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(io::stderr(), "\n{HEADER}\n{}\n", rows.join("\n"));
     for (group, verdict) in &groups {
         let (name, ledger) = (group.group.name(), &group.ledger);
         assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
         assert!(ledger.unexpected.is_empty(), "{name}: {:#?}", ledger.unexpected);
-        // At ONE, and on both sides of a broken network, older values may be read.
+        // Stale reads are allowed at ONE, and with sloppy quorums on both sides of a network partition.
         assert!(ledger.stale == 0 || group.group.level != Level::Quorum, "{name}: {} stale", ledger.stale);
         assert!(ledger.acknowledged > 0, "{name}: there was no load");
     }
@@ -100,7 +101,7 @@ fn row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
     format!("| {} |", cells.join(" | "))
 }
 
-/// Periods in milliseconds, in order; of many only how many, the longest, and their sum.
+/// Formats periods in milliseconds, in order. Summarizes a long list by its count, maximum and sum.
 fn periods(periods: &[Duration]) -> String {
     const SHOWN_MAX: usize = 4;
     let sum: Duration = periods.iter().sum();

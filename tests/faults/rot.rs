@@ -1,4 +1,4 @@
-//! A bit flips on one node's disk while it runs: nobody reads anything wrong, and the node mends itself.
+//! Bit rot on one node's disk: no client reads corrupt data, and the node salvages its store while it runs.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -29,7 +29,7 @@ fn tables(dir: &Path) -> impl Iterator<Item = PathBuf> {
     files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
 }
 
-/// The largest table file of a data directory.
+/// The largest SST file in a data directory.
 fn largest_table(dir: &Path) -> PathBuf {
     tables(dir).max_by_key(|table| table.metadata().unwrap().len()).unwrap()
 }
@@ -58,11 +58,12 @@ fn flipped_bits_are_mended_from_other_replicas_while_the_node_runs() {
     let mut client = cluster.client(0);
     assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
     load(&mut client);
-    // What is started anew writes its log to files.
+    // A restart flushes the write-ahead log to SST files.
     cluster.nodes[2].kill();
     cluster.nodes[2].restart();
     cluster.wait_formed();
-    // Damaged while it is down: running, it counts its keys, and blocks in its cache would hide the damage.
+    // Corrupt the file while the node is down. A running node counts its keys, which caches the blocks and
+    // would hide the corruption.
     cluster.nodes[2].kill();
     flip_bits(&largest_table(&cluster.nodes[2].store_dir()), &[10, 40, 70]);
     cluster.nodes[2].restart();
@@ -91,7 +92,7 @@ fn flipped_bits_are_mended_from_other_replicas_while_the_node_runs() {
         }
     }
     assert!(cluster.nodes[2].is_running());
-    // Past the capture of output: these numbers are what the run is for.
+    // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(
         io::stderr(),
         "\nthree blocks of a file of {KEYS} keys were damaged: {:.1} s from the first read to equal replicas\n",
@@ -105,13 +106,13 @@ fn a_node_alone_keeps_what_can_be_read_and_says_what_it_has_lost() {
     load(&mut cluster.client(0));
     let node = &mut cluster.nodes[0];
     node.kill();
-    // What is started anew writes its log to files.
+    // A restart flushes the write-ahead log to SST files.
     node.restart();
     node.client_soon();
     node.kill();
     flip_bits(&largest_table(&node.store_dir()), &[10, 40, 70]);
     node.restart();
-    // It counts its keys, and so meets the damage by itself.
+    // The node counts its keys, and so detects the corruption without a client request.
     node.wait_for_log("ROWS THAT COULD NOT BE READ ARE LOST");
     let mut client = node.client_soon();
     let mut left = 0;
@@ -129,7 +130,7 @@ fn a_node_alone_keeps_what_can_be_read_and_says_what_it_has_lost() {
     assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
 }
 
-/// Damage that a node cannot start with: it names the file and says what to do, and that works.
+/// If corruption prevents startup, the node names the file and prints recovery instructions, which work.
 #[test]
 fn node_that_cannot_start_says_how_it_gets_its_data_back() {
     let mut cluster = Cluster::start(3);
@@ -143,7 +144,7 @@ fn node_that_cannot_start_says_how_it_gets_its_data_back() {
     let node = &mut cluster.nodes[2];
     for _ in 0..2 {
         node.kill();
-        // What is started anew writes its log to files.
+        // A restart flushes the write-ahead log to SST files.
         node.restart();
         node.client_soon();
     }

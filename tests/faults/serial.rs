@@ -1,4 +1,5 @@
-//! What is promised of one key at STRICT QUORUM: a later write replaces an earlier one, and a lock has one holder.
+//! Single-key guarantees at STRICT QUORUM: a later write replaces an earlier one, and a lock has at most one
+//! holder.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -8,16 +9,16 @@ use crate::clocks::FakeClock;
 use crate::processes::FLAGS;
 use crate::support::{Client, Cluster, Node, Reply};
 
-/// How far apart the clocks are: almost as far as they may be.
+/// The clock skew between nodes: almost the maximum allowed.
 const APART_MS: i64 = 400;
 const CLIENTS: usize = 50;
-/// How long a lock lasts that nobody gives back. A node is frozen for less, and a deletion without an answer is over by then.
+/// The TTL of the lock. It outlasts a node freeze, and any DEL that got no reply.
 const LOCKED_MS: u64 = 8_000;
 const FROZEN_FOR: Duration = Duration::from_secs(2);
-/// So long locks are taken in all.
+/// The total duration of the lock workload.
 const LOAD_FOR: Duration = Duration::from_secs(40);
 
-/// How many of `tries` SETs did not replace what another node had acknowledged just before.
+/// Counts how many of `tries` SETs failed to replace a value that another node had just acknowledged.
 fn lost(nodes: usize, tries: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
@@ -61,19 +62,19 @@ fn a_later_write_replaces_an_earlier_one_a_hundred_thousand_times() {
     }
 }
 
-/// What the clients of a lock see of it.
+/// The lock's state as observed by its clients.
 #[derive(Default)]
 struct Lock {
-    /// Who holds it, 0 for nobody.
+    /// The client that holds the lock, or 0 if it is free.
     holder: AtomicU64,
     times_taken: AtomicU64,
-    /// Commands without an answer.
+    /// Commands with an unknown outcome.
     in_doubt: AtomicU64,
     is_over: AtomicBool,
 }
 
 impl Lock {
-    /// Takes the lock and gives it back, again and again, through one node after the other.
+    /// Repeatedly acquires and releases the lock, moving through the nodes.
     fn take_turns(&self, addresses: &[std::net::SocketAddr], client: u64) {
         let mut connection = None;
         for turn in client as usize.. {
@@ -89,7 +90,7 @@ impl Lock {
         }
     }
 
-    /// `None`: the connection is of no use any more.
+    /// Returns `None` if the connection is no longer usable.
     fn take(&self, mut connection: Client, client: u64) -> Option<Client> {
         match connection.try_run(&format!("SET lock {client} NX PX {LOCKED_MS}")) {
             Ok(Reply::Null) => {
@@ -108,7 +109,7 @@ impl Lock {
         self.times_taken.fetch_add(1, Ordering::SeqCst);
         thread::sleep(Duration::from_millis(1));
         self.holder.store(0, Ordering::SeqCst);
-        // Without an answer it is not repeated: by then the lock may be somebody else's.
+        // Do not retry a DEL with an unknown outcome: another client may hold the lock by then.
         match connection.try_run("DEL lock") {
             Ok(Reply::Integer(1)) => Some(connection),
             Ok(Reply::Integer(gone)) => {
@@ -172,7 +173,7 @@ fn another_node_leads_what_a_frozen_one_does_not_answer() {
     const KEYS: usize = 60;
     let mut cluster = Cluster::start_with(3, FLAGS);
     cluster.nodes[1].freeze();
-    // All are under way before anybody can know.
+    // All requests are in flight before any node can detect the freeze.
     let mut connections: Vec<Client> =
         (0..KEYS).filter_map(|_| connect(cluster.nodes[0].address())).collect();
     for (key, connection) in connections.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! Sloppy quorums: both sides of a broken network serve, and the hints they keep drain when it is whole again.
+//! Sloppy quorums: both sides of a network partition serve requests, and their hints drain after it heals.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -11,11 +11,11 @@ use crate::processes::{FLAGS, rolling_restart};
 use crate::report::conclude;
 use crate::verify::pending_hints;
 
-/// Operations of every group between two steps of a scenario.
+/// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
-/// Operations of every group while the network is broken and everybody knows.
+/// The number of operations that each group completes after all nodes have detected the partition.
 const MANY: u64 = 300;
-/// How long it is broken at least.
+/// The minimum duration of the partition.
 const BROKEN_FOR: Duration = Duration::from_secs(8);
 /// For this long after its start, a node executes no read-modify-write on fallbacks: see `docs/consistency.md`.
 const STARTING_FOR: Duration = Duration::from_secs(3);
@@ -25,8 +25,9 @@ fn a_rolling_restart_fails_no_operation_of_a_client_that_goes_elsewhere() {
     let report = rolling_restart(&[Level::SloppyQuorum]);
     report.expect_nothing_behind();
     for (group, _) in &report.groups {
-        // Connections end with the nodes; whoever is answered is answered well. A stopping node says so first, and then
-        // answers what it was asked until then. (An increment may meet a leader that has just started, and be refused.)
+        // Connections close when a node stops, but every reply is a success: a stopping node first announces
+        // its shutdown, then finishes the requests that it has received. (An increment may be rejected by a
+        // primary that has just started.)
         let failures = group.ledger.failures;
         assert_eq!(failures.timeout, 0, "{}", group.group.name());
         if group.group.work == Work::Registers {

@@ -1,4 +1,5 @@
-//! Everything at once: kills, freezes, cuts and loss on two of five nodes at a time, drawn from a seed.
+//! Combined faults: a seeded schedule of kills, freezes, partitions and packet loss on two of five nodes at a
+//! time.
 
 use std::thread;
 use std::time::Duration;
@@ -44,7 +45,7 @@ fn begin(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
     }
 }
 
-/// Ends what concerns the process; the network is healed as a whole.
+/// Reverts a process fault. Network faults are healed all at once.
 fn end(fault: Fault, node: usize, cluster: &mut Cluster) {
     match fault {
         Fault::Kill => cluster.nodes[node].restart(),
@@ -63,7 +64,7 @@ fn storm(seed: u64, rounds: usize) {
             let first = dice.below(NODES as u64) as usize;
             let second = (first + 1 + dice.below(NODES as u64 - 1) as usize) % NODES;
             let faults = [first, second].map(|node| (dice.pick(&FAULTS), node));
-            // What led to a failure is in the output of the failed test.
+            // Print the schedule, so that it appears in the output of a failed test.
             println!("seed {seed}, round {round}: {faults:?}");
             for (fault, node) in faults {
                 begin(fault, node, &mut cluster, &network);
@@ -74,7 +75,7 @@ fn storm(seed: u64, rounds: usize) {
             for (fault, node) in faults {
                 end(fault, node, &mut cluster);
             }
-            // Mostly the next faults meet a cluster that is still busy with the last ones.
+            // In most rounds, the next faults hit a cluster that is still recovering from the previous ones.
             if dice.below(3) == 0 {
                 cluster.wait_formed();
             }

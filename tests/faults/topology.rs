@@ -1,4 +1,4 @@
-//! The ring grows, shrinks and heals under load, and nodes are killed in the middle of that.
+//! Ring transitions under load: nodes join, leave and are replaced, and some are killed mid-transition.
 
 use std::path::Path;
 use std::thread;
@@ -10,14 +10,15 @@ use crate::report::{Report, conclude};
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually_within};
 
-/// Operations of every group between two steps of a scenario.
+/// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
-/// Clients of each kind.
+/// Clients per group.
 const CLIENTS: usize = 3;
-/// A change settles for some seconds, has two steps, and may wait for fences that must be forced after half a minute.
+/// A transition waits a few seconds before it starts, has two steps, and may wait half a minute before fences
+/// are forced.
 const CHANGED_WITHIN: Duration = Duration::from_secs(240);
 
-/// The step of the change that is under way, and how many nodes own the ring, as node `index` knows it.
+/// The current transition step and the number of ring owners, according to node `index`.
 fn ring(cluster: &Cluster, index: usize) -> (String, usize) {
     let status = cluster.client(index).run("GYRE TOPOLOGY");
     let is_changing = status.field("changing") != Some(&Reply::Integer(0));
@@ -31,7 +32,7 @@ fn ring(cluster: &Cluster, index: usize) -> (String, usize) {
     (step, nodes.iter().filter(is_owner).count())
 }
 
-/// The number of the owner that proposes the next step: the one with the least id.
+/// The index of the owner that proposes the next step: the one with the lowest ID.
 fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
@@ -41,7 +42,7 @@ fn proposer(cluster: &Cluster) -> usize {
     cluster.nodes.iter().position(|node| node.address().to_string() == address).expect("it is one of ours")
 }
 
-/// Waits until node `index` knows that the change has come to the step `wanted`.
+/// Waits until node `index` reports that the transition has reached the step `wanted`.
 fn wait_for_step(cluster: &Cluster, index: usize, wanted: &str) {
     eventually_within(CHANGED_WITHIN, wanted, || match ring(cluster, index) {
         (step, _) if step == wanted => Ok(()),
@@ -49,7 +50,7 @@ fn wait_for_step(cluster: &Cluster, index: usize, wanted: &str) {
     });
 }
 
-/// Waits until node `index` knows that `owners` nodes own the ring, and nothing is to change any more.
+/// Waits until node `index` reports `owners` ring owners and no pending transition.
 fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
     eventually_within(CHANGED_WITHIN, "the ring is as it is wanted", || match ring(cluster, index) {
         (step, count) if step == "none" && count == owners => Ok(()),
@@ -81,7 +82,7 @@ fn three_nodes_become_six_and_three_again_and_no_operation_fails() {
         wait_for_owners(&cluster, 0, 6);
         eprintln!("three nodes more after {:.0?}", began.elapsed());
         progress.wait_for(SOME);
-        // Of those that stay only one was there before.
+        // Only one of the remaining nodes is an original member.
         let began = Instant::now();
         for leaving in 1..4 {
             assert_eq!(cluster.client(leaving).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
@@ -101,7 +102,7 @@ fn three_nodes_become_six_and_three_again_and_no_operation_fails() {
 #[test]
 fn a_change_of_the_ring_survives_whoever_is_killed_in_it() {
     let mut cluster = Cluster::start_with(3, FLAGS);
-    // One that joins; and the one that proposes each step, from which it copies, too.
+    // The victims: the joining node, and the node that proposes each step and also streams data to it.
     let (joiner, proposer) = (3, proposer(&cluster));
     let entry = usize::from(proposer == 0);
     let groups = load::run(&through(&cluster, entry), |progress| {
@@ -131,7 +132,7 @@ fn a_node_that_is_gone_is_replaced_by_the_others() {
         cluster.nodes[2].kill();
         wait_for_owners(&cluster, 0, 3);
         progress.wait_for(SOME);
-        // It is welcome with what it has.
+        // The node may rejoin with its existing data.
         cluster.nodes[2].restart();
         wait_for_owners(&cluster, 0, 4);
         progress.wait_for(SOME);
@@ -139,8 +140,8 @@ fn a_node_that_is_gone_is_replaced_by_the_others() {
     conclude("a dead node is replaced, and comes back", &mut cluster, groups).expect_all_done();
 }
 
-/// Two of three disks are lost, and their nodes come back under their old ids. No majority is left that remembers anything, so a
-/// person has to say that it goes on.
+/// Two of three nodes lose their disks and restart with their old IDs. No majority retains its state, so an
+/// operator must force the recovery.
 #[test]
 fn a_ring_whose_majority_lost_its_disks_goes_on_when_a_person_says_so() {
     let mut cluster = Cluster::start_with(3, FLAGS);
@@ -165,8 +166,8 @@ fn a_ring_whose_majority_lost_its_disks_goes_on_when_a_person_says_so() {
     }
 }
 
-/// A coordinator sleeps while the others go on without it. When it wakes up it goes by a ring that is no more, and is asked at
-/// once.
+/// A coordinator is frozen while the other nodes change the ring without it. It resumes with an outdated
+/// ring, and immediately receives requests.
 #[test]
 #[ignore = "long: make nightly"]
 fn a_node_that_was_frozen_while_the_ring_changed_answers_nothing_old() {

@@ -1,4 +1,4 @@
-//! Clients that keep copies of what they read, at a node that nobody can tell of changes.
+//! Client-side caching on a node that is partitioned from its peers, and so receives no invalidations.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use crate::network::Network;
 use crate::processes::FLAGS;
 use crate::support::{Reply, eventually};
 
-/// As `tracking-staleness-ms` has it.
+/// The value of `tracking-staleness-ms`.
 const STALENESS_MAX: Duration = Duration::from_secs(1);
 
 fn invalidation(names: Reply) -> Reply {
@@ -28,7 +28,7 @@ fn a_node_that_is_cut_off_has_its_clients_forget_their_copies() {
     assert_eq!(reader.receive().unwrap(), invalidation(Reply::Null));
     assert!(changed.elapsed() < STALENESS_MAX, "it took {:?}", changed.elapsed());
     network.heal();
-    // What it reads meanwhile it is told to forget at once.
+    // Until the node has reconnected, every read is invalidated immediately.
     eventually("copies may be kept again", || {
         reader.send_raw(b"GET k\r\nPING over\r\n").unwrap();
         let replies: Vec<Reply> =

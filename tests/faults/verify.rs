@@ -1,4 +1,4 @@
-//! After a fault: is every acknowledged write on every replica?
+//! Verifies after a fault that every replica has every acknowledged write.
 
 use std::collections::BTreeMap;
 
@@ -6,29 +6,32 @@ use crate::ledger::{Counter, GroupLedger, Ledger};
 use crate::load::{Level, number};
 use crate::support::{Client, Cluster, Reply, eventually};
 
-/// Commands sent at once.
+/// Commands per pipeline.
 const PIPELINE: usize = 100;
 
-/// What became of the writes of one group.
+/// The result of verifying one group's writes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) keys: usize,
-    /// Keys on which the replicas did not agree yet when the cluster was whole again, before anything was read.
+    /// The number of keys whose replicas still diverged after the cluster had recovered, before any read
+    /// repair.
     pub(crate) behind: usize,
-    /// Where a replica, or a read, did not have what it must.
+    /// Descriptions of the writes that were missing from a replica or a read.
     pub(crate) lost: Vec<String>,
 }
 
-/// Asks for every write of `group`, once the cluster is whole.
+/// Verifies every write of `group`, after the cluster has recovered.
 ///
-/// 1. `GYRE REPLICAS` counts the keys on which replicas disagree before reads repair them.
-/// 2. A group that wrote at a quorum reads at QUORUM: what was acknowledged must be found by any majority. At ONE that is
-///    not promised; those begin with step 3.
-/// 3. Reads at ALL see and repair every replica.
-/// 4. All replicas agree, by `GYRE REPLICAS`.
-/// 5. Reads at QUORUM through every node find what they must: with 4, each replica has it.
+/// 1. `GYRE REPLICAS` counts the keys whose replicas diverge, before any read repair.
+/// 2. If the group wrote at a quorum, reads at QUORUM must return every acknowledged write from any majority.
+///    ONE does not guarantee that, so groups at ONE skip this step.
+/// 3. Reads at ALL check and repair every replica.
+/// 4. `GYRE REPLICAS` must report that all replicas agree.
+/// 5. Reads at QUORUM through every node must return the expected values. Given step 4, every replica then
+///    has them.
 ///
-/// `counters` are those of all groups: clients on several sides may have incremented the same.
+/// `counters` holds the counters of all groups, because clients on several sides may have incremented the
+/// same key.
 pub(crate) fn verify(
     cluster: &Cluster,
     group: &GroupLedger,
@@ -53,7 +56,7 @@ pub(crate) fn verify(
     verdict
 }
 
-/// Keys for which nodes keep hints, whatever their target.
+/// The number of hinted keys, summed over all nodes and targets.
 pub(crate) fn pending_hints(cluster: &Cluster) -> i64 {
     cluster.clients().iter_mut().map(|client| keys_in(&client.run("GYRE HINTS"))).sum()
 }
@@ -68,7 +71,7 @@ fn keys_in(reply: &Reply) -> i64 {
     own + items.iter().map(keys_in).sum::<i64>()
 }
 
-/// For each key the least and the greatest number that it may hold.
+/// The minimum and maximum valid value of each key.
 struct Expected(BTreeMap<String, (u64, u64)>);
 
 impl Expected {
@@ -85,14 +88,14 @@ impl Expected {
     }
 }
 
-/// Keys of which some replica holds something else than the others, or says nothing.
+/// The keys for which some replica differs from the others or does not reply.
 pub(crate) fn disagreeing(client: &mut Client, keys: &[String]) -> Vec<String> {
     let replies = ask(client, keys.iter().map(|key| format!("GYRE REPLICAS {key}")));
     let disagree = |reply: &Reply| reply.field("agree") != Some(&Reply::Integer(1));
     keys.iter().zip(replies).filter(|(_, reply)| disagree(reply)).map(|(key, _)| key.clone()).collect()
 }
 
-/// Reads every key at `level` and notes what is missing.
+/// Reads every key at `level` and records unexpected values in `verdict`.
 fn read_all(client: &mut Client, level: &str, expected: &Expected, verdict: &mut Verdict) {
     assert_eq!(client.run(&format!("CONSISTENCY READ {level} STRICT")), Reply::ok());
     let replies = ask(client, expected.0.keys().map(|key| format!("GET {key}")));
@@ -103,7 +106,7 @@ fn read_all(client: &mut Client, level: &str, expected: &Expected, verdict: &mut
     }
 }
 
-/// Sends `lines` and answers their replies; lines that meet an error are sent again, with a bound.
+/// Sends `lines` and returns their replies. Retries on errors, up to a timeout.
 fn ask(client: &mut Client, lines: impl Iterator<Item = String>) -> Vec<Reply> {
     let lines: Vec<String> = lines.collect();
     let mut replies: Vec<Reply> = Vec::new();
@@ -137,7 +140,7 @@ mod tests {
         let counters = all_counters(&groups);
         for (group, key) in groups.iter().zip([&written.key, counter]) {
             let lost = verify(&cluster, group, &counters).lost;
-            // By one read at QUORUM, one at ALL, and one at QUORUM through each node.
+            // Reported by one read at QUORUM, one at ALL, and one at QUORUM through each node.
             assert_eq!(lost.len(), 5, "{lost:?}");
             assert!(lost.iter().all(|line| line.starts_with(&format!("{key} "))), "{lost:?}");
         }

@@ -1,8 +1,9 @@
-//! The wire between network namespaces: a switch in this process, which loses, delays and cuts what it is told to.
+//! A userspace switch between network namespaces, which drops and delays packets on demand.
 //!
-//! Every namespace has a TUN device whose other end is a file here; a packet that is read from one is written to the one
-//! of its destination. This does what a bridge with `tc netem` and packet filters would, for each direction of each
-//! pair of hosts by itself, on kernels that have no netem, and without a tool to install.
+//! Every namespace has a TUN device whose file descriptor this process holds. The switch reads each packet
+//! from its source device and writes it to its destination device. This replaces a bridge with `tc netem` and
+//! packet filters: it controls each direction of each host pair separately, works on kernels without netem,
+//! and needs no extra tools.
 
 use std::collections::BinaryHeap;
 use std::fs::File;
@@ -14,28 +15,29 @@ use std::time::{Duration, Instant};
 
 use rustix::ioctl;
 
-/// Packets under way at most, in all delayed links together; what comes on top is lost, as in any router.
+/// The maximum number of packets in flight on all delayed links together. Excess packets are dropped, as in a
+/// router.
 const DELAYED_PACKETS_MAX: usize = 20_000;
-/// The longest packet that a device takes.
+/// The largest packet that a device accepts.
 const PACKET_BYTES_MAX: usize = 65_536;
-/// Seed of the losses.
+/// The seed for packet loss.
 const SEED: u64 = 7;
 
-/// What happens to the packets of one direction between two hosts.
+/// The faults applied to one direction between two hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Condition {
-    /// Nothing passes.
+    /// Drops all packets.
     pub(crate) cut: bool,
-    /// Of a thousand packets so many are lost.
+    /// Dropped packets per thousand.
     pub(crate) loss_per_mille: u64,
-    /// How long each packet takes.
+    /// The latency added to each packet.
     pub(crate) delay: Duration,
 }
 
-/// A packet that is under way.
+/// A delayed packet in flight.
 struct Delayed {
     due: Instant,
-    /// In which order packets came, for those due at once.
+    /// The arrival sequence number, which orders packets that are due at the same time.
     number: u64,
     to: usize,
     packet: Vec<u8>,
@@ -51,14 +53,14 @@ struct Shared {
     stopping: AtomicBool,
 }
 
-/// A running switch between hosts, which are numbered as their devices were given.
+/// A running switch. Hosts are numbered by the position of their device.
 pub(crate) struct Wire {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Wire {
-    /// Begins to pass packets between `devices`. `host_of` finds the host of an IPv4 address.
+    /// Starts forwarding packets between `devices`. `host_of` maps an IPv4 address to a host.
     pub(crate) fn start(
         devices: Vec<File>,
         host_of: impl Fn([u8; 4]) -> Option<usize> + Clone + Send + 'static,
@@ -83,24 +85,24 @@ impl Wire {
         Wire { shared, threads }
     }
 
-    /// Puts `condition` in force for what `from` sends to `to`.
+    /// Applies `condition` to packets from `from` to `to`.
     pub(crate) fn set(&self, from: usize, to: usize, condition: Condition) {
         self.shared.conditions.lock().unwrap()[from][to] = condition;
     }
 
-    /// Ends the switch, once the devices are gone.
+    /// Stops the switch. The devices must already be deleted.
     pub(crate) fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::Relaxed);
         self.shared.has_delayed.notify_all();
         for thread in self.threads.drain(..) {
-            // Whoever panicked has said so.
+            // A thread that panicked has already printed its message.
             let _ = thread.join();
         }
     }
 }
 
 impl Shared {
-    /// Passes on what `host` sends until its device is gone.
+    /// Forwards the packets that `host` sends, until its device is deleted.
     fn pass_from(&self, host: usize, host_of: impl Fn([u8; 4]) -> Option<usize>) {
         let mut buffer = vec![0; PACKET_BYTES_MAX];
         while let Ok(length) = (&self.devices[host]).read(&mut buffer) {
@@ -129,7 +131,7 @@ impl Shared {
     }
 
     fn deliver(&self, to: usize, packet: &[u8]) {
-        // A device that is down or gone loses packets like a cable that is out.
+        // A device that is down or deleted drops packets, like an unplugged cable.
         let _ = (&self.devices[to]).write(packet);
     }
 
@@ -156,7 +158,7 @@ impl Shared {
     }
 }
 
-// The heap has the greatest first: that is the packet due first.
+// `BinaryHeap` is a max-heap, so the packet that is due first must compare greatest.
 impl Ord for Delayed {
     fn cmp(&self, other: &Delayed) -> std::cmp::Ordering {
         (other.due, other.number).cmp(&(self.due, self.number))
@@ -183,7 +185,7 @@ fn destination(packet: &[u8]) -> Option<[u8; 4]> {
     packet.get(16..20).filter(|_| is_ipv4)?.try_into().ok()
 }
 
-/// The finaliser of splitmix64: equal numbers are lost in equal runs, as far as packets come in equal order.
+/// The splitmix64 finalizer. It makes packet loss reproducible, as long as packets arrive in the same order.
 pub(crate) fn scramble(number: u64) -> u64 {
     let mut x = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -191,11 +193,11 @@ pub(crate) fn scramble(number: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// A new TUN device `name`, of raw IP packets, in the namespace of this process. It lives until it is deleted or its
-/// file is closed.
+/// Creates the TUN device `name`, for raw IP packets, in this process's namespace. The device exists until it
+/// is deleted or its file is closed.
 ///
 /// # Errors
-/// Whatever the system says, most often that it is not permitted.
+/// Any OS error, most often a missing permission.
 pub(crate) fn tun_device(name: &str) -> io::Result<File> {
     /// `struct ifreq` of linux/if.h, as TUNSETIFF reads it.
     #[repr(C)]

@@ -1,4 +1,4 @@
-//! The shopping cart of `docs/siblings.md`, played as it stands there.
+//! Runs the shopping cart example of `docs/siblings.md` verbatim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::thread;
@@ -7,37 +7,38 @@ use std::time::{Duration, SystemTime};
 use super::{Client, Reply};
 
 const PAGE: &str = include_str!("../../docs/siblings.md");
-/// How far apart commands are by the wall clock. Two sides that write within the same millisecond have no order in time,
-/// and the example says which write is the newer one.
+/// The wall clock time between commands. Writes on two sides within the same millisecond have no time order,
+/// and the example states which write is newer.
 const APART: Duration = Duration::from_millis(5);
 
-/// Whom a line of the example speaks to.
+/// The node to which a command of the example is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// Any node, while the network is whole.
+    /// Any node, while there is no partition.
     Client,
-    /// A node on one side of the broken network.
+    /// A node on one side of the network partition.
     Left,
-    /// A node on the other.
+    /// A node on the other side.
     Right,
 }
 
-/// What happens between the lines.
+/// A network event between two commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Happening {
     Breaks,
     Heals,
 }
 
-/// Where the example is played.
+/// The cluster on which the example runs.
 pub(crate) trait Stage {
     /// A connection to a node of `side`.
     fn client(&mut self, side: Side) -> Client;
-    /// The network breaks or heals. All that must be noticed is, when it returns.
+    /// Partitions or heals the network. Returns once the nodes have detected the change.
     fn happens(&mut self, happening: Happening);
 }
 
-/// Plays the example and compares every reply. Values may come in any order: clocks say which is newer.
+/// Runs the example and checks every reply. Siblings may be returned in any order, because their order
+/// depends on clocks.
 pub(crate) fn play(stage: &mut impl Stage) {
     let mut contexts: HashMap<String, String> = HashMap::new();
     let mut commands = 0;
@@ -60,7 +61,7 @@ pub(crate) fn play(stage: &mut impl Stage) {
     assert!(commands > 8, "the example was found");
 }
 
-/// Waits until the wall clock, which all nodes here go by, has moved on.
+/// Waits until the wall clock, which all local nodes share, has advanced.
 fn wait_for_clock() {
     let begun = SystemTime::now();
     while begun.elapsed().is_ok_and(|passed| passed < APART) {

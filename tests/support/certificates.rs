@@ -1,4 +1,4 @@
-//! Test CAs, their certificates as files, and a client that speaks TLS.
+//! Test CAs, their certificate files, and a TLS client.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,10 +13,10 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// How long a reply may take.
+/// The reply timeout.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(40);
 
-/// A CA, and where its files are.
+/// A CA and the directory of its files.
 pub(crate) struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -30,7 +30,7 @@ pub(crate) struct Pair {
 }
 
 impl Authority {
-    /// A new one with its files in `dir`, which is made.
+    /// Creates a CA, and the directory `dir` for its files.
     pub(crate) fn new(dir: PathBuf) -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -45,12 +45,12 @@ impl Authority {
         self.dir.join("ca.crt")
     }
 
-    /// A certificate in the files `name.crt` and `name.key`, which are replaced.
+    /// Issues a certificate into the files `name.crt` and `name.key`, replacing existing ones.
     pub(crate) fn issue(&self, name: &str) -> Pair {
         self.issue_until(name, 2096)
     }
 
-    /// One that is valid until a year begins.
+    /// Issues a certificate that expires at the start of `year`.
     pub(crate) fn issue_until(&self, name: &str, year: i32) -> Pair {
         let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
         params.not_after = date_time_ymd(year, 1, 1);
@@ -63,7 +63,7 @@ impl Authority {
         pair
     }
 
-    /// The flags of a node that shows `pair` and trusts this CA.
+    /// The flags of a node that presents `pair` and trusts this CA.
     pub(crate) fn flags(&self, pair: &Pair) -> Vec<String> {
         let files = [("cert", &pair.cert), ("key", &pair.key), ("ca-cert", &self.file())];
         let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), text(file)];
@@ -76,18 +76,18 @@ pub(crate) fn text(path: &Path) -> String {
     path.to_str().unwrap().to_string()
 }
 
-/// The certificates of a file.
+/// The certificates in a PEM file.
 pub(crate) fn certificates(path: &Path) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_file_iter(path).unwrap().map(Result::unwrap).collect()
 }
 
-/// A connection by TLS.
+/// A TLS connection.
 pub(crate) struct TlsClient {
     stream: BufReader<StreamOwned<ClientConnection, TcpStream>>,
 }
 
 impl TlsClient {
-    /// A connection to `port` of this machine by a client that trusts `authority` and shows `pair`.
+    /// Connects to the local `port` as a client that trusts `authority` and presents `pair`.
     pub(crate) fn connect(port: u16, authority: &Authority, pair: Option<&Pair>) -> io::Result<TlsClient> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(&authority.file()));
@@ -106,12 +106,12 @@ impl TlsClient {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(REPLY_TIME_MAX))?;
         let mut client = TlsClient { stream: BufReader::new(StreamOwned::new(connection, socket)) };
-        // A server that refuses the client's certificate says so after the client's part of the handshake.
+        // A server reports a rejected client certificate only after the client's part of the handshake.
         client.stream.get_mut().flush()?;
         Ok(client)
     }
 
-    /// Sends a line, and answers the first line that comes back.
+    /// Sends a line and returns the first line of the reply.
     pub(crate) fn ask(&mut self, line: &str) -> io::Result<String> {
         self.stream.get_mut().write_all(format!("{line}\r\n").as_bytes())?;
         let mut answer = String::new();
@@ -121,18 +121,18 @@ impl TlsClient {
         }
     }
 
-    /// Sends `request`, and answers all that comes until the server closes.
+    /// Sends `request` and returns everything received until the server closes the connection.
     pub(crate) fn rest_after(mut self, request: &str) -> io::Result<String> {
         self.stream.get_mut().write_all(request.as_bytes())?;
         let mut answer = Vec::new();
         match self.stream.read_to_end(&mut answer) {
-            // The server's farewell is lost if the system takes nothing more at that moment.
+            // The server's `close_notify` is lost if its socket buffer is full at that moment.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => String::from_utf8(answer).map_err(io::Error::other),
         }
     }
 
-    /// The certificate that the server has shown.
+    /// The certificate that the server presented.
     pub(crate) fn shown(&self) -> CertificateDer<'static> {
         self.stream.get_ref().conn.peer_certificates().unwrap()[0].clone().into_owned()
     }

@@ -1,10 +1,11 @@
-//! A small client of RESP2, and of as much of RESP3 as tells of changed keys: blocking, exact, with raw access to the connection.
+//! A small blocking Redis client with raw access to the connection. Supports RESP2, and enough RESP3 for
+//! invalidation messages.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// How long a reply may take.
+/// The reply timeout.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(40);
 
 /// A reply.
@@ -16,7 +17,7 @@ pub(crate) enum Reply {
     Bulk(Vec<u8>),
     Null,
     Array(Vec<Reply>),
-    /// What no command has asked for.
+    /// A RESP3 out-of-band push message.
     Push(Vec<Reply>),
 }
 
@@ -52,13 +53,13 @@ impl Reply {
         }
     }
 
-    /// The value of a field of a map, which RESP2 writes as an array of names and values.
+    /// The value of a field in a map, which RESP2 encodes as an array of alternating names and values.
     pub(crate) fn field(&self, name: &str) -> Option<&Reply> {
         let Reply::Array(items) = self else { return None };
         items.chunks_exact(2).find(|pair| pair[0] == Reply::bulk(name)).map(|pair| &pair[1])
     }
 
-    /// The error text, empty if it is none.
+    /// The error text, or an empty string if the reply is not an error.
     pub(crate) fn error(&self) -> &str {
         match self {
             Reply::Error(text) => text,
@@ -73,7 +74,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A connection to the node on `port` of this machine, which must accept.
+    /// Connects to the local node on `port`. Panics if the connection fails.
     pub(crate) fn connect(port: u16) -> Client {
         Client::try_connect(("127.0.0.1", port)).unwrap()
     }
@@ -82,7 +83,7 @@ impl Client {
         Client::over(TcpStream::connect(address)?, REPLY_TIME_MAX)
     }
 
-    /// A connection for which connecting and each reply may take `time_max`.
+    /// Connects with `time_max` as the timeout for the connection and for each reply.
     pub(crate) fn connect_within(address: SocketAddr, time_max: Duration) -> io::Result<Client> {
         Client::over(TcpStream::connect_timeout(&address, time_max)?, time_max)
     }
@@ -94,7 +95,7 @@ impl Client {
         Ok(Client { stream: BufReader::new(stream) })
     }
 
-    /// Sends a line of words as a command and answers its reply.
+    /// Sends a whitespace-separated command and returns its reply.
     pub(crate) fn run(&mut self, line: &str) -> Reply {
         self.try_run(line).unwrap_or_else(|error| panic!("{line}: {error}"))
     }
@@ -103,7 +104,7 @@ impl Client {
         self.try_call(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
     }
 
-    /// A field of GYRE STATUS; of a list, the items in lines.
+    /// A field of `GYRE STATUS` as text. A list has one item per line.
     pub(crate) fn status(&mut self, name: &str) -> String {
         let status = self.run("GYRE STATUS");
         match status.field(name) {
@@ -121,7 +122,7 @@ impl Client {
         value.unwrap_or_else(|| panic!("no {name} in {info}")).to_string()
     }
 
-    /// Sends a command whose arguments are any bytes.
+    /// Sends a command with binary arguments and returns its reply.
     pub(crate) fn call(&mut self, arguments: &[&[u8]]) -> Reply {
         self.try_call(arguments).unwrap()
     }
@@ -142,16 +143,17 @@ impl Client {
         self.stream.get_mut().write_all(bytes)
     }
 
-    /// The same connection twice: one to send by, one to read replies from.
+    /// Splits the connection into a sending half and a receiving half.
     pub(crate) fn split(self) -> (Client, Client) {
         let stream = self.stream.get_ref().try_clone().unwrap();
         (Client { stream: BufReader::new(stream) }, self)
     }
 
-    /// Everything the server sends until it closes.
+    /// Reads until the server closes the connection.
     pub(crate) fn rest(mut self) -> io::Result<Vec<u8>> {
         let mut rest = Vec::new();
-        // Whoever sends on after an error may be answered by a reset: what came before it is what counts.
+        // A client that keeps sending after an error may receive a reset. Return the data that arrived before
+        // it.
         match self.stream.read_to_end(&mut rest) {
             Ok(_) => Ok(rest),
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset && !rest.is_empty() => Ok(rest),
@@ -159,9 +161,9 @@ impl Client {
         }
     }
 
-    /// Tells the server that nothing more comes.
+    /// Half-closes the connection.
     pub(crate) fn finish_sending(&self) {
-        // Fails only if the server has hung up already.
+        // Fails only if the server has already closed the connection.
         let _ = self.stream.get_ref().shutdown(Shutdown::Write);
     }
 
@@ -201,7 +203,7 @@ impl Client {
     }
 }
 
-/// A command on the wire.
+/// Encodes a command as RESP.
 pub(crate) fn encode(arguments: &[&[u8]]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
     for argument in arguments {

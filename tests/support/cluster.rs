@@ -1,4 +1,4 @@
-//! Nodes that were started together from the same seeds.
+//! A test cluster: nodes started together with the same seeds.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,26 +7,27 @@ use tempfile::TempDir;
 
 use super::{Client, Node, eventually, eventually_equals};
 
-/// A formed cluster.
+/// A bootstrapped cluster.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     added: usize,
-    // Behind the nodes: dropped after them.
+    // Declared after the nodes, so that it is dropped after them.
     dir: TempDir,
 }
 
 impl Cluster {
-    /// A cluster of `count` nodes.
+    /// Starts a cluster of `count` nodes.
     pub(crate) fn start(count: usize) -> Cluster {
         Cluster::start_with(count, &[])
     }
 
-    /// A cluster whose nodes all have `flags`.
+    /// Starts a cluster whose nodes all have `flags`.
     pub(crate) fn start_with(count: usize, flags: &[&str]) -> Cluster {
         Cluster::start_as(count, flags, |_, dir, name| Node::new(dir, name))
     }
 
-    /// A cluster of the nodes that `node` makes of their numbers, directories and names, all with `flags`.
+    /// Starts a cluster whose nodes all have `flags`. `node` builds each node from its index, directory and
+    /// name.
     pub(crate) fn start_as(
         count: usize,
         flags: &[&str],
@@ -44,7 +45,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts one more node, which joins by itself.
+    /// Starts one more node, which joins automatically.
     pub(crate) fn add(&mut self, flags: &[&str]) {
         self.added += 1;
         let mut node = Node::new(self.dir.path(), &format!("added{}", self.added));
@@ -52,7 +53,7 @@ impl Cluster {
         self.nodes.push(node);
     }
 
-    /// Waits until every node runs, knows all others, and sees them up.
+    /// Waits until every node is running, knows all other nodes, and reports them as up.
     pub(crate) fn wait_formed(&mut self) {
         let count = self.nodes.len();
         for node in &mut self.nodes {
@@ -78,7 +79,7 @@ impl Cluster {
         self.nodes.iter().map(Node::client).collect()
     }
 
-    /// Waits until every running node but `down` sees as many nodes down as there are in `down`.
+    /// Waits until every node outside `down` reports `down.len()` nodes as down.
     pub(crate) fn wait_noticed(&self, down: &[usize]) {
         for (index, node) in self.nodes.iter().enumerate() {
             if !down.contains(&index) {
@@ -88,7 +89,7 @@ impl Cluster {
     }
 }
 
-/// The value of `--seeds` that names all `nodes`.
+/// The `--seeds` value that lists all `nodes`.
 pub(crate) fn seeds(nodes: &[Node]) -> String {
     let seeds = nodes.iter().map(|node| SocketAddr::new(node.host, node.peer_port).to_string());
     seeds.collect::<Vec<_>>().join(",")

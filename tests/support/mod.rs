@@ -1,4 +1,5 @@
-//! What tests of real processes stand on: nodes, clients, waiting. Shared by `tests/blackbox` and `tests/faults`.
+//! The harness for tests with real processes: nodes, clients and polling. Shared by `tests/blackbox` and
+//! `tests/faults`.
 #![allow(dead_code, reason = "each of the two uses what it needs")]
 
 pub(crate) mod cart;
@@ -16,16 +17,17 @@ pub(crate) use client::{Client, Reply};
 pub(crate) use cluster::Cluster;
 pub(crate) use node::Node;
 
-/// How long a condition may take to come true on a busy machine.
+/// The timeout for a polled condition, sufficient for a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Waits until `look` answers `Ok` and answers that. Panics with `what` and the last reason once [`PATIENCE`] is over.
+/// Polls `look` until it returns `Ok`, and returns that value. After [`PATIENCE`], panics with `what` and the
+/// last error.
 pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T, E>) -> T {
     eventually_within(PATIENCE, what, look)
 }
 
-/// The same, for what takes longer than usual.
+/// Like [`eventually`], with a custom timeout.
 pub(crate) fn eventually_within<T, E: Debug>(
     patience: Duration,
     what: &str,
@@ -41,7 +43,7 @@ pub(crate) fn eventually_within<T, E: Debug>(
     }
 }
 
-/// Waits until `look` answers `expected`.
+/// Polls `look` until it returns `expected`.
 pub(crate) fn eventually_equals<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
     eventually(what, || {
         let seen = look();

@@ -17,25 +17,26 @@ pub(crate) struct Node {
     pub(crate) host: IpAddr,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
-    /// The network namespace it runs in, unless this process's own.
+    /// The network namespace to run in, or `None` for that of the test process.
     namespace: Option<String>,
     home: PathBuf,
     flags: Vec<String>,
-    /// What it finds in its environment.
+    /// Additional environment variables.
     environment: Vec<(String, String)>,
-    /// Its limits of open files, the soft and the hard one, unless those of this process.
+    /// The soft and hard limits on open files, or `None` to inherit them.
     files: Option<(u32, u32)>,
     child: Option<Child>,
 }
 
 impl Node {
-    /// A node on loopback, below `dir`, that is not started yet.
+    /// Creates a stopped node on loopback, with its directory under `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> Node {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ports::free());
         Node::at(address, ports::free(), None, dir.join(name))
     }
 
-    /// A node in the network namespace `namespace`, at its address `host` and the usual ports.
+    /// Creates a stopped node in the network namespace `namespace`, with the address `host` and the default
+    /// ports.
     pub(crate) fn inside(namespace: &str, host: IpAddr, dir: &Path, name: &str) -> Node {
         Node::at(SocketAddr::new(host, 6379), 16379, Some(namespace.to_string()), dir.join(name))
     }
@@ -55,7 +56,7 @@ impl Node {
         }
     }
 
-    /// Starts the process (again), with `flags` beside those every node has.
+    /// Starts the process with `flags`, in addition to the default test flags.
     pub(crate) fn start(&mut self, flags: &[&str]) {
         assert!(self.child.is_none(), "it runs already");
         self.flags = flags.iter().map(ToString::to_string).collect();
@@ -64,7 +65,7 @@ impl Node {
         let mut command = self.program();
         command.arg("server").arg("--dir").arg(&self.home);
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
-        // Two dozen servers share the machine: few threads, little memory, short waits, long time-outs.
+        // Two dozen servers share the machine, so use few threads, little memory and long timeouts.
         let host = self.host.to_string();
         let usual = [
             ("--workers", "2"),
@@ -72,7 +73,7 @@ impl Node {
             ("--bind", &host),
             ("--request-timeout-ms", "20000"),
             ("--stall-timeout-ms", "10000"),
-            // Its usual one may be the free port of another test.
+            // The default HTTP port may have been allocated to another test.
             ("--http-port", "0"),
         ];
         for (name, value) in usual {
@@ -85,36 +86,37 @@ impl Node {
         self.child = Some(command.spawn().unwrap());
     }
 
-    /// Starts it again with the flags it had.
+    /// Starts the process again with its previous flags.
     pub(crate) fn restart(&mut self) {
         let flags = self.flags.clone();
         self.start(&flags.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
-    /// Sets a variable of the environment of every process that is started from now on.
+    /// Sets an environment variable for all later starts.
     pub(crate) fn set_environment(&mut self, name: &str, value: &str) {
         self.environment.push((name.to_string(), value.to_string()));
     }
 
-    /// Sets the limits of open files, the soft and the hard one, of every process that is started from now on.
+    /// Sets the soft and hard limits on open files for all later starts.
     pub(crate) fn limit_files(&mut self, soft: u32, hard: u32) {
         self.files = Some((soft, hard));
     }
 
-    /// Ends it as a crash would, with SIGKILL.
+    /// Crashes the process with SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().expect("it runs");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// Takes away all it has stored; it must not run.
+    /// Deletes the node's store. The node must be stopped.
     pub(crate) fn lose_disk(&self) {
         assert!(self.child.is_none(), "it runs");
         fs::remove_dir_all(self.store_dir()).unwrap();
     }
 
-    /// A node on ports of its own that begins with what this one has on disk now. Runs it, it is frozen meanwhile.
+    /// Creates a node with its own ports and a copy of this node's store. A running node is frozen during the
+    /// copy.
     pub(crate) fn copy(&self, dir: &Path, name: &str) -> Node {
         let copy = Node::new(dir, name);
         let is_running = self.child.is_some();
@@ -128,30 +130,30 @@ impl Node {
         copy
     }
 
-    /// Puts what `backup` has on disk into the place of its own files; it must not run.
+    /// Replaces the node's store with that of `backup`. The node must be stopped.
     pub(crate) fn restore(&self, backup: &Node) {
         self.lose_disk();
         copy_files(&backup.store_dir(), &self.store_dir());
     }
 
-    /// Gives it other ports, for its next start.
+    /// Assigns new ports for the next start.
     pub(crate) fn move_away(&mut self) {
         assert!(self.child.is_none(), "it runs");
         (self.port, self.peer_port) = (ports::free(), ports::free());
     }
 
-    /// Where its files are.
+    /// The directory of the node's store.
     pub(crate) fn store_dir(&self) -> PathBuf {
         self.home.join("store")
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait_end()
     }
 
-    /// Freezes it with SIGSTOP: its connections stay open, and nothing answers.
+    /// Freezes the process with SIGSTOP. Its connections stay open but get no replies.
     pub(crate) fn freeze(&self) {
         self.signal(Signal::STOP);
     }
@@ -168,12 +170,12 @@ impl Node {
         });
     }
 
-    /// Lets it go on after [`Node::freeze`].
+    /// Resumes the process after [`Node::freeze`].
     pub(crate) fn thaw(&self) {
         self.signal(Signal::CONT);
     }
 
-    /// Tells it that its terminal is gone, with SIGHUP.
+    /// Sends SIGHUP, as when the terminal closes.
     pub(crate) fn hang_up(&self) {
         self.signal(Signal::HUP);
     }
@@ -182,7 +184,7 @@ impl Node {
         kill_process(Pid::from_child(self.child.as_ref().expect("it runs")), signal).unwrap();
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("it runs");
         let status = eventually("the process ends", || child.try_wait().unwrap().ok_or("it runs on"));
@@ -190,7 +192,7 @@ impl Node {
         status
     }
 
-    /// The most memory it has taken so far, in bytes.
+    /// The peak resident memory so far, in bytes.
     pub(crate) fn memory_peak(&self) -> u64 {
         let id = self.child.as_ref().expect("it runs").id();
         let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap();
@@ -198,7 +200,7 @@ impl Node {
         peak.unwrap().trim().parse::<u64>().unwrap() << 10
     }
 
-    /// How often its thread `name` has gone to sleep so far.
+    /// The number of voluntary context switches of the thread `name` so far.
     pub(crate) fn sleeps_of(&self, name: &str) -> u64 {
         let id = self.child.as_ref().expect("it runs").id();
         let threads = fs::read_dir(format!("/proc/{id}/task")).unwrap();
@@ -212,12 +214,12 @@ impl Node {
         threads.filter_map(|thread| of_thread(thread.unwrap())).next().expect("there is such a thread")
     }
 
-    /// Whether the process is there.
+    /// Whether the process is running.
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }
 
-    /// Where clients connect.
+    /// The address for client connections.
     pub(crate) fn address(&self) -> SocketAddr {
         SocketAddr::new(self.host, self.port)
     }
@@ -247,19 +249,19 @@ impl Node {
         })
     }
 
-    /// Runs a subcommand of `gyre` against it.
+    /// Runs a `gyre` subcommand against the node.
     pub(crate) fn operate(&self, arguments: &[&str]) -> Output {
         gyre().args(arguments).args(["--port", &self.port.to_string()]).output().unwrap()
     }
 
-    /// What a subcommand prints as JSON; it must succeed.
+    /// Runs a subcommand, which must succeed, and returns its JSON output.
     pub(crate) fn operate_json(&self, arguments: &[&str]) -> Value {
         let output = self.operate(&[arguments, &["--json"]].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Fields of CLUSTER INFO: the state, and how many nodes it knows.
+    /// The cluster state and the number of known nodes, from `CLUSTER INFO`.
     pub(crate) fn cluster_info(&self) -> Result<(String, usize), String> {
         let ask = || Client::try_connect(self.address())?.try_run("CLUSTER INFO");
         let text = match ask().map_err(|error| error.to_string())? {
@@ -274,7 +276,7 @@ impl Node {
         Ok((field("cluster_state").unwrap(), known.unwrap()))
     }
 
-    /// Lines of CLUSTER NODES of members that it sees down.
+    /// The number of members that `CLUSTER NODES` reports as down.
     pub(crate) fn sees_down(&self) -> usize {
         let nodes = self.client().run("CLUSTER NODES").text();
         nodes.lines().filter(|line| line.contains("fail")).count()
@@ -284,7 +286,7 @@ impl Node {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Waits until the log holds `words`.
+    /// Waits until the log contains `words`.
     pub(crate) fn wait_for_log(&self, words: &str) {
         eventually(&format!("the log says {words:?}"), || {
             let log = self.log();
@@ -292,7 +294,8 @@ impl Node {
         });
     }
 
-    /// The program, in the node's namespace and limits. What it is started by becomes it: the process id is the server's.
+    /// The server command, with the node's namespace and limits. The wrappers call `exec`, so the process ID
+    /// is the server's.
     fn program(&self) -> Command {
         let program = gyre();
         let mut starter: Vec<String> = Vec::new();
@@ -337,7 +340,7 @@ fn copy_files(from: &Path, to: &Path) {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Fails only if it has ended.
+            // Fails only if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -347,7 +350,8 @@ impl Drop for Node {
     }
 }
 
-/// The program (`GYRE_BINARY`, or the one built for the tests), without the settings that the shell of this run may have.
+/// The `gyre` command (`GYRE_BINARY`, or the binary built for the tests), without inherited `GYRE_*`
+/// environment variables.
 pub(crate) fn gyre() -> Command {
     let program = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
     let mut command = Command::new(program);

@@ -1,4 +1,4 @@
-//! Free ports below the range from which the system takes the local ports of outgoing connections.
+//! Allocates free ports below the OS's ephemeral port range.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,9 +7,9 @@ const FIRST: u32 = 12_000;
 const COUNT: u32 = 8_000;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A port of loopback that nobody listens on, and that no other test of this process is given.
+/// A loopback port that has no listener, and that no other test in this process receives.
 pub(crate) fn free() -> u16 {
-    // Another run of these tests at the same time begins elsewhere.
+    // A concurrent test run starts at a different offset.
     let start = std::process::id().wrapping_mul(67);
     for _ in 0..COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -21,7 +21,7 @@ pub(crate) fn free() -> u16 {
     panic!("no free port");
 }
 
-/// The first of `count` free ports in a row whose peer ports (10000 higher) are free too.
+/// The first of `count` consecutive free ports whose peer ports (10000 higher) are also free.
 pub(crate) fn free_row(count: u16) -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..COUNT {

@@ -1,5 +1,6 @@
-//! Runs generated Lua programs. Fails on a crash, a panic, a failed assertion inside Lua, too much processor time
-//! between two steps, memory above the budget, a script that does not stop, or an interpreter that is left damaged.
+//! Runs generated Lua programs. Fails on a crash, a panic, a failed assertion inside Lua, too much CPU time
+//! in one step, memory above the budget, a script that does not stop, or an interpreter that is left
+//! corrupted.
 //!
 //! With `GYRE_FUZZ_PRINT=1`, prints each program and its result.
 #![no_main]
@@ -16,12 +17,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Small, so that programs reach it quickly and allocations fail in many places.
 const BUDGET_BYTES: usize = 6 << 20;
-/// What the budget does not count: a script's free amount, and the copies of one error message.
+/// Memory that the budget does not count: a script's free allowance, and the copies of one error message.
 const UNCOUNTED_BYTES_MAX: usize = 10 << 20;
 /// A script is stopped after this many pauses, or this many commands.
 const PAUSES_MAX: usize = 12;
 const CALLS_MAX: usize = 200;
-/// Pauses that freeing the heap of a stopped script may take.
+/// Maximum number of pauses allowed for freeing the heap of a stopped script.
 const PAUSES_AFTER_STOP_MAX: usize = 200;
 /// A step takes about a millisecond without instrumentation.
 const STEP_TIME_MAX: Duration = Duration::from_millis(250);

@@ -1,4 +1,4 @@
-//! Clients: each does one step at a time, through one node, until that disappoints it.
+//! Simulated clients. Each runs one step at a time through one node, and fails over when that node fails it.
 
 use gyre_cluster::coordinator::Tag;
 
@@ -7,20 +7,20 @@ use crate::network::WORKERS;
 use crate::random::Random;
 use crate::workload::Intent;
 
-/// How often a client repeats an operation that failed.
+/// The maximum number of retries of a failed operation.
 const RETRIES_MAX: u32 = 2;
-/// How many SETs in a thousand are followed at once by another of the same key.
+/// The number of SETs per thousand that are immediately followed by another SET of the same key.
 const HASTY_PER_MILLE: u64 = 300;
 
 #[derive(Debug, Default)]
 pub(crate) struct Client {
-    /// The node it is connected to.
+    /// The node that the client is connected to.
     pub(crate) node: usize,
     pub(crate) worker: usize,
     pub(crate) waiting: Vec<Tag>,
-    /// What it will do before it thinks of anything else.
+    /// Queued operations, which run before any new one is generated.
     pub(crate) next: Vec<Intent>,
-    /// It does that at once.
+    /// Whether the queued operations run without think time.
     pub(crate) is_hasty: bool,
     retries: u32,
 }
@@ -32,13 +32,14 @@ impl Client {
         client
     }
 
-    /// Goes to another node, or to the same one again.
+    /// Reconnects to a random node, which may be the same one.
     pub(crate) fn reconnect(&mut self, random: &mut Random, nodes: usize) {
         self.node = random.index(nodes);
         self.worker = random.index(WORKERS);
     }
 
-    /// An operation has ended, or its connection has. What is worth repeating is repeated, mostly elsewhere.
+    /// Handles the end of an operation or of its connection. Retries the operation if that is safe, usually
+    /// on another node.
     pub(crate) fn told(&mut self, random: &mut Random, nodes: usize, tag: Tag, intent: Intent, end: End) {
         self.waiting.retain(|waiting| *waiting != tag);
         match end {
@@ -50,7 +51,7 @@ impl Client {
                     self.is_hasty =
                         matches!(intent.action, Action::Set { .. }) && random.chance(HASTY_PER_MILLE);
                     if self.is_hasty {
-                        // What it writes through another node must replace what it has just written.
+                        // The next write, through another node, must supersede the one just acknowledged.
                         self.reconnect(random, nodes);
                         self.next.push(intent);
                     }
@@ -60,7 +61,7 @@ impl Client {
                 if random.chance(700) {
                     self.reconnect(random, nodes);
                 }
-                // What may have been done is repeated only if doing it twice does no harm.
+                // Retry an operation with an unknown outcome only if it is idempotent.
                 let is_harmless = !intent.action.is_modify() || end == End::Unavailable;
                 if is_harmless && self.retries < RETRIES_MAX {
                     self.retries += 1;
@@ -72,7 +73,7 @@ impl Client {
         }
     }
 
-    /// It does not wait for `tag` any more. `false` if it did not anyway.
+    /// Stops waiting for `tag`. Returns `false` if the client was not waiting for it.
     pub(crate) fn give_up(&mut self, random: &mut Random, nodes: usize, tag: Tag) -> bool {
         let waited = self.waiting.contains(&tag);
         self.waiting.retain(|waiting| *waiting != tag);
@@ -83,8 +84,8 @@ impl Client {
     }
 }
 
-/// What a client does after `action`, which was done as operation `tag`: gives a lock back; merges what it has read and
-/// writes that back, or deletes it, at times twice with one context, as two of its threads would.
+/// The follow-up operations after `action` succeeded as operation `tag`: release a lock, or write back or
+/// delete the merged siblings. Sometimes uses one context twice, as two client threads would.
 fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
     match action {
         Action::Acquire => vec![Action::Release { holder: tag }],

@@ -1,56 +1,56 @@
-//! The wall clock of a simulated machine: skewed, drifting, and set by whoever has the rights.
+//! The wall clock of a simulated machine, which can be skewed, drift and jump.
 
 use gyre_cluster::time::UnixMillis;
 
 use crate::queue::Micros;
 
-/// What every right clock shows when the world begins: 2026-01-01, in milliseconds since the Unix epoch.
+/// The true time at the start of the simulation: 2026-01-01, in milliseconds since the Unix epoch.
 const EPOCH_MS: i64 = 1_767_225_600_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WallClock {
-    /// How far it was ahead at `since`, in microseconds.
+    /// The offset from the true time at `since`, in microseconds.
     ahead: i64,
-    /// How much it gains, in microseconds a second.
+    /// The drift, in microseconds gained per second.
     drift_ppm: i64,
     since: Micros,
 }
 
 impl WallClock {
-    /// What it shows.
+    /// The clock's reading, in milliseconds.
     pub(crate) fn read(&self, now: Micros) -> UnixMillis {
         UnixMillis(self.read_us(now) / 1_000)
     }
 
-    /// What it shows, in microseconds.
+    /// The clock's reading, in microseconds.
     pub(crate) fn read_us(&self, now: Micros) -> u64 {
         (EPOCH_MS as u64 * 1_000 + now).saturating_add_signed(self.ahead(now))
     }
 
-    /// Moves it by `micros`.
+    /// Steps the clock by `micros`.
     pub(crate) fn jump(&mut self, now: Micros, micros: i64) {
         self.ahead = self.ahead(now) + micros;
         self.since = now;
     }
 
-    /// From now on it gains `drift_ppm` microseconds a second.
+    /// Makes the clock gain `drift_ppm` microseconds per second from now on.
     pub(crate) fn set_drift(&mut self, now: Micros, drift_ppm: i64) {
         self.jump(now, 0);
         self.drift_ppm = drift_ppm;
     }
 
-    /// It is right again, and stays so.
+    /// Resets the offset and the drift to zero.
     pub(crate) fn set_right(&mut self, now: Micros) {
         *self = WallClock { since: now, ..WallClock::default() };
     }
 
-    /// How far it is ahead, in microseconds.
+    /// The offset from the true time, in microseconds.
     pub(crate) fn ahead(&self, now: Micros) -> i64 {
         self.ahead + (now - self.since) as i64 / 1_000_000 * self.drift_ppm
     }
 }
 
-/// What a right clock shows, in milliseconds.
+/// The true time, in milliseconds since the Unix epoch.
 pub(crate) fn truth_ms(now: Micros) -> u64 {
     (EPOCH_MS + (now / 1_000) as i64) as u64
 }

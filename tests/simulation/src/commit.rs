@@ -1,4 +1,5 @@
-//! Commits: the rows of a worker's turn on their way to the disk, and who is told then.
+//! Group commit: writes the rows of one event-loop iteration to disk as a batch, then notifies the waiting
+//! operations.
 
 use gyre_cluster::coordinator::Ticket;
 use gyre_cluster::message::Reason;
@@ -10,31 +11,31 @@ use crate::node::Node;
 use crate::queue::Micros;
 use crate::surroundings::Env;
 
-/// Rows on their way to the disk, in one batch, and whom to tell.
+/// A batch of uncommitted rows, and the operations that wait for it.
 #[derive(Default)]
 pub(crate) struct Pending {
     pub(crate) batch: Batch,
     pub(crate) waiting: Vec<Waiting>,
-    /// The same rows once more, for a mutation that needs them.
+    /// A copy of the rows, for a planted bug that needs them.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
     /// The keys and versions of the rows in the batch.
     pub(crate) row_ids: Vec<RowId>,
     /// The hints in the batch.
     pub(crate) hints: Vec<Promise>,
-    /// Whether its commit is scheduled.
+    /// Whether the batch's commit is scheduled.
     pub(crate) is_open: bool,
     pub(crate) last_commit_at: Micros,
 }
 
-/// Who waits for a row.
+/// An operation that waits for a row to be committed.
 pub(crate) struct Waiting {
     pub(crate) ticket: Ticket,
-    /// Of a string or a deletion the hash of its key, and its clock.
+    /// For a string write or a deletion, the key hash and the row's timestamp.
     pub(crate) string: Option<(u64, Hlc)>,
 }
 
 impl Node {
-    /// The batch of a worker's turn goes to the disk, and whoever waits for it is told.
+    /// Commits a worker's batch and notifies the waiting operations.
     pub(crate) fn commit(&mut self, env: &mut Env, worker: usize) {
         let Some(process) = &mut self.process else { return };
         let pending = &mut process.workers[worker].pending;
@@ -79,7 +80,7 @@ impl Node {
         });
     }
 
-    /// Under a mutation: whoever waits for the batch is told before it is on the disk.
+    /// Planted bug: notifies the waiting operations before the batch is on disk.
     pub(crate) fn acknowledge_early(&mut self, env: &mut Env, worker: usize) {
         let Some(process) = &mut self.process else { return };
         let waiting = std::mem::take(&mut process.workers[worker].pending.waiting);

@@ -1,4 +1,5 @@
-//! The control plane of a simulated process: the production core, with the simulated network, disk and coordinators around it.
+//! The control plane of a simulated process: the production core, connected to the simulated network, disk
+//! and coordinators.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,36 +23,36 @@ use crate::node::{Node, Process, node_id};
 use crate::queue::{MS, Micros};
 use crate::surroundings::Env;
 
-/// The worker whose links it has, and whose coordinator hands records over.
+/// The worker whose links the control plane uses, and whose coordinator replays hints.
 pub(crate) const CONTROLLING_WORKER: usize = 0;
-/// The longest that a job takes on a disk that is well.
+/// The maximum duration of a background job on a healthy disk.
 const JOB_TIME: Micros = 3 * MS;
-/// As [`gyre_cluster::hints::SETTLE_DEFAULT`] has it.
+/// The default request timeout, which is half of [`gyre_cluster::hints::SETTLE_DEFAULT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Marks the tags of hand-overs; behind it the node's index, then a number.
+/// Marks the tags of hint replays. The lower bits hold the node's index, then a sequence number.
 const REPLAY: u64 = 1 << 63;
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
 pub(crate) struct Plane {
     pub(crate) core: Control,
-    /// When it is to be woken.
+    /// The time of the next scheduled wakeup.
     alarm_at: Option<u64>,
-    /// Records on their way to those who missed them.
+    /// The hint replays in flight.
     handing: BTreeMap<u64, (NodeId, Hint)>,
     last_tag: u64,
-    /// What the workers were told of the store.
+    /// The store state last reported to the workers.
     told: StoreState,
 }
 
-/// The node whose hand-over `tag` is; `None` if it is a client's operation.
+/// The node that runs the hint replay `tag`, or `None` if `tag` is a client operation.
 pub(crate) fn node_of(tag: Tag) -> Option<usize> {
     (tag.0 & REPLAY != 0).then_some(((tag.0 & !REPLAY) >> NODE_SHIFT) as usize)
 }
 
 impl Plane {
-    /// That of a process that starts.
+    /// Creates the control plane of a starting process.
     pub(crate) fn new(
         node: NodeId,
         actor: u64,
@@ -69,7 +70,7 @@ impl Plane {
             seeds: Vec::new(),
             forming: None,
         };
-        // A disk that fails is noticed soon enough.
+        // A failing disk is detected soon enough without these effects.
         let mut effects = Vec::new();
         let core = Control::new(options, Arc::clone(store), Arc::clone(clock), here, &mut effects);
         Plane { core, alarm_at: None, handing: BTreeMap::new(), last_tag: 0, told: StoreState::Well }
@@ -77,7 +78,7 @@ impl Plane {
 }
 
 impl Node {
-    /// How things stand here.
+    /// The node's current state, as the control plane's input context.
     pub(crate) fn here(&mut self, env: &Env) -> Here {
         Here {
             now: self.now(env.queue.now()),
@@ -92,7 +93,7 @@ impl Node {
         }
     }
 
-    /// Gives the control plane an input, carries out what it wants, and sees to it that it is woken.
+    /// Steps the control plane with `input`, executes its effects, and schedules its next wakeup.
     pub(crate) fn control(&mut self, env: &mut Env, input: Input) {
         let here = self.here(env);
         let Some(Process { control, .. }) = &mut self.process else { return };
@@ -107,7 +108,7 @@ impl Node {
         effects.into_iter().for_each(|effect| self.carry_out(env, effect));
     }
 
-    /// A link of `worker` to `peer` has come or gone.
+    /// Handles a link from `worker` to `peer` going up or down.
     pub(crate) fn linked(&mut self, env: &mut Env, worker: usize, peer: usize, is_linked: bool) {
         if worker == CONTROLLING_WORKER {
             self.control(env, Input::Linked { peer: node_id(peer), is_linked });
@@ -119,7 +120,7 @@ impl Node {
         env.queue.at(at, Event::Node { node: self.index, boot: self.boot, local });
     }
 
-    /// Time has passed for the control plane.
+    /// Handles the control plane's timer.
     pub(crate) fn wake_control(&mut self, env: &mut Env, at: u64) {
         let Some(Process { control, .. }) = &mut self.process else { return };
         if control.alarm_at == Some(at) {
@@ -178,7 +179,8 @@ impl Node {
         }
     }
 
-    /// Has every worker refuse what is asked by an earlier plan. It counts from when all that they had taken is on the disk.
+    /// Makes every worker reject requests from earlier epochs. The fence takes effect once all previously
+    /// accepted rows are on disk.
     fn fence(&mut self, env: &mut Env, epoch: u64, is_forced: bool) {
         let mut is_fenced = true;
         for worker in 0..WORKERS {
@@ -193,7 +195,7 @@ impl Node {
         }
     }
 
-    /// The owners have decided a plan.
+    /// Installs a plan that the owners have decided.
     fn decided(&mut self, env: &mut Env, plan: Plan) {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {
@@ -207,14 +209,14 @@ impl Node {
         let document;
         let mut message = Message::decode(bytes).expect("what was encoded can be decoded");
         if let Message::Topology { .. } = message {
-            // Under a mutation the control plane has another one.
+            // Under a planted bug, the control plane holds a different topology.
             document = topology.encode();
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
             && let Some(known) = &mut changes.known
         {
-            // Under a mutation there are some.
+            // `repaired` is nonempty only under a planted bug.
             known.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAt { node: self.index, worker: CONTROLLING_WORKER };
@@ -248,7 +250,7 @@ impl Node {
         env.replayed += 1;
     }
 
-    /// A hand-over has ended.
+    /// Handles the end of a hint replay.
     pub(crate) fn handed(&mut self, env: &mut Env, tag: Tag, outcome: Outcome) {
         let number = tag.0 & ((1 << NODE_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
@@ -257,7 +259,8 @@ impl Node {
         self.control(env, Input::Replayed { target, hint, record });
     }
 
-    /// Looks after the store. If it has failed or is full, or no longer, the workers serve accordingly, and peers are told.
+    /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
+    /// peers.
     pub(crate) fn tend_store(&mut self, env: &mut Env) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         store.maintain(0);
@@ -269,7 +272,8 @@ impl Node {
         }
     }
 
-    /// Whether this node has compared everything with all who keep the same since `clock`, and no slot is marked.
+    /// Whether this node has completed anti-entropy for all its slots with all their replicas since `clock`,
+    /// and no slot is marked for repair.
     pub(crate) fn has_compared_since(&self, ring: &Ring, clock: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());
@@ -281,7 +285,8 @@ impl Node {
         !is_marked && (0..SLOTS).all(is_verified)
     }
 
-    /// What is on its disk though it was dead at `clock`; `None` if nothing is.
+    /// Describes a record that is still on disk although it was deleted or expired at `clock`. Returns `None`
+    /// if there is none.
     pub(crate) fn dead_left(&self, now: Micros, clock: Hlc) -> Option<String> {
         let page =
             self.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true)).ok()?;
@@ -293,7 +298,7 @@ impl Node {
         Some(format!("node {} still has {record:?} of {name}, dead long ago: {status}", self.index))
     }
 
-    /// How everything stands, for whoever looks for what is wrong.
+    /// The anti-entropy and tombstone GC status, for failure messages.
     pub(crate) fn status(&self, now: Micros) -> String {
         let Some(process) = &self.process else { return "it does not run".into() };
         let status = process.control.core.status(process.hlc.at(MonoMicros(now)));

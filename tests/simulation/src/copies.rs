@@ -1,5 +1,5 @@
-//! Clients that keep copies of what they read (`CLIENT TRACKING`): none may be older than the bound, whatever goes wrong, but for a while
-//! in which the client's own node stands still.
+//! Checks client-side caching (`CLIENT TRACKING`): under any fault, no cache entry stays stale for longer
+//! than the bound, except while the client's own node is paused.
 
 use std::collections::BTreeMap;
 
@@ -12,28 +12,28 @@ use crate::history::{Action, Key, Kind, Operation};
 use crate::queue::Micros;
 use crate::world::World;
 
-/// All clients of a node are one reader.
+/// All clients of a node are modeled as one reader.
 const READER: Reader = Reader(1);
 
-/// The copies that clients have, by node and key.
+/// The client-side cache entries, by node and key.
 pub(crate) type Copies = BTreeMap<(usize, usize), Copy>;
 
-/// What clients of a node have of a key.
+/// The cache entry that the clients of one node hold for a key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Copy {
     version: Version,
-    /// Since when any read at STRICT QUORUM would have shown something newer.
+    /// The time since which any read at STRICT QUORUM would have returned a newer version.
     old_since: Option<Micros>,
 }
 
-/// Whether the client keeps what `operation` reads.
+/// Whether the client caches the result of `operation`.
 fn is_kept(operation: &Operation, kind: Kind) -> bool {
     let is_strict = operation.levels.quorums == Quorums::Strict && operation.levels.read != Consistency::One;
     operation.action == Action::Get && is_strict && matches!(kind, Kind::Register | Kind::String)
 }
 
 impl World {
-    /// A client begins to read what it is going to keep.
+    /// Starts tracking a read whose result the client will cache.
     pub(crate) fn begin_copy(&mut self, operation: &Operation) {
         let key = &self.plan.keys[operation.key];
         if self.plan.is_tracking
@@ -45,7 +45,7 @@ impl World {
         }
     }
 
-    /// Any operation has ended: a copy may be there, or others old.
+    /// Handles the end of any operation, which may create a cache entry or make other entries stale.
     pub(crate) fn end_copy(&mut self, operation: &Operation, outcome: &Outcome) -> Result<(), String> {
         let (node, key) = (operation.node, operation.key);
         if !self.plan.is_tracking {
@@ -60,7 +60,7 @@ impl World {
             let record = if let Outcome::Record(record) = outcome { Some(record) } else { None };
             let hash = self.plan.keys[key].key_ref().hash64();
             let is_fresh = process.copies.read(hash, READER, record, wall);
-            // It has got something else, or nothing, and what it had is gone.
+            // The client drops its old entry, whether or not the read returned a new value.
             self.copies.remove(&(node, key));
             if let Some(record) = record.filter(|_| is_fresh) {
                 self.copies.insert((node, key), Copy { version: record.base(), old_since: None });
@@ -70,7 +70,7 @@ impl World {
         self.judge_copies(key)
     }
 
-    /// Clients are told which copies are old.
+    /// Delivers pending invalidations to the clients.
     pub(crate) fn drop_copies(&mut self) -> Result<(), String> {
         for (node, Outdated { key, .. }) in std::mem::take(&mut self.env.outdated) {
             let keys: Vec<usize> = match key {
@@ -85,7 +85,7 @@ impl World {
         Ok(())
     }
 
-    /// Looks at all copies of `key`.
+    /// Checks the staleness of all cache entries for `key`.
     fn judge_copies(&mut self, key: usize) -> Result<(), String> {
         let now = self.env.queue.now();
         let bound = self.env.settings.staleness.as_micros() as Micros;

@@ -1,5 +1,6 @@
-//! Two processes at a time are killed and come back a second later, again and again, and nothing else goes wrong. Whatever was
-//! acknowledged must be seen all the while, though those that are back have missed some of it.
+//! The `--crash` scenario: two processes at a time are repeatedly killed and restarted a second later, with
+//! no other faults. Reads must observe every acknowledged write, even though the restarted nodes have missed
+//! some.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,32 +16,32 @@ use crate::world::World;
 
 /// When the first two are killed.
 const FIRST_AT: Micros = 10 * SECOND;
-/// How long they are gone: long enough for others to stand in for both.
+/// The downtime: long enough for fallbacks to replace both nodes.
 const LENGTH: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
-/// How long until the next two are killed. Hints of the last time are often still there.
+/// The time until the next two are killed. Hints from the previous crash are often still pending.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
-/// Of reads that missed something, so many are told.
+/// The maximum number of stale reads listed in the report.
 const TOLD_MAX: usize = 20;
 
-/// How it went.
+/// The result of the scenario.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CrashReport {
-    /// The run as a whole.
+    /// The report of the whole run.
     pub run: Report,
     /// How often two processes were killed.
     pub crashes: u64,
-    /// Reads that were answered.
+    /// The number of successful reads.
     pub reads: u64,
-    /// Those that missed a write, or an increment, that was acknowledged before they began.
+    /// The number of reads that missed a write or increment acknowledged before they started.
     pub stale: u64,
-    /// The first of them.
+    /// Descriptions of the first stale reads.
     pub told: Vec<String>,
 }
 
-/// Kills two of `nodes` nodes after the other under `seed`, for two minutes.
+/// Repeatedly kills two of `nodes` nodes for two simulated minutes, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker objects.
+/// [`Failure`] if a checker finds a violation.
 pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, Failure> {
     let mut world = World::new(Plan::crashing(seed, nodes));
     world.env.queue.after(FIRST_AT, Event::Fault(FaultEvent::Crash));
@@ -55,12 +56,12 @@ pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, Failure> {
 }
 
 impl World {
-    /// Two processes are killed at about the same time, and later the next two.
+    /// Kills two processes at about the same time, and schedules the next crash.
     pub(crate) fn crash_two(&mut self) {
         if self.is_healing {
             return;
         }
-        // From now on reads that miss something are counted, not refused.
+        // From now on, stale reads are counted instead of failing the run.
         self.checkers.somebody_was_silent();
         let first = self.env.random.index(self.plan.nodes);
         let second = (first + self.env.random.within(1..self.plan.nodes as u64) as usize) % self.plan.nodes;
@@ -77,7 +78,7 @@ impl World {
 }
 
 impl CrashReport {
-    /// Looks at the operations on one key: what a read must see was acknowledged before it began.
+    /// Counts the stale reads of one key. A read must observe every write acknowledged before it started.
     fn count(&mut self, kind: Kind, operations: &[&Operation]) {
         let done = || operations.iter().filter(|operation| operation.end == End::Done);
         for read in done().filter(|operation| operation.action == Action::Get) {

@@ -1,4 +1,4 @@
-//! The whole run: a time of faults, then healing, and what must be true after it.
+//! The phases of a run: fault injection, healing, and the final checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,25 +22,27 @@ use crate::surroundings::slots_of;
 use crate::workload::Intent;
 use crate::world::World;
 
-/// How much of a key's history is shown when something is wrong with it.
+/// The number of operations from a key's history that are printed with a violation.
 const HISTORY_LINES: usize = 30;
 
-/// A clock that was an hour ahead is followed again once that hour has passed.
+/// Peers accept a clock that was an hour ahead once that hour has passed.
 const SETTLE_TIME_MAX: Micros = 2 * HOUR;
-/// By then all hints are replayed: a target that has failed often is left alone for a minute.
+/// The deadline for replaying all hints. The backoff for a target that has failed often is one minute.
 const HINTS_TIME_MAX: Micros = 5 * 60 * SECOND;
-/// How often nodes compare what they hold at the end, if they did not before.
+/// The anti-entropy interval in the final phase, if anti-entropy was disabled before.
 const COMPARE_INTERVAL: Micros = 10 * SECOND;
-/// By then they are through, if they compare often: a message that was lost before holds an exchange up for a minute.
+/// The deadline for frequent anti-entropy to complete. An earlier lost message blocks a session for one
+/// minute.
 const COMPARED_TIME_MAX: Micros = 10 * 60 * SECOND;
-/// How long clients go on after the cluster has recovered.
+/// How long clients keep running after the cluster has recovered.
 const RECOVERED_TIME: Micros = 3 * SECOND;
-/// By then what was dead is gone from every disk, in grace periods: it must be as old as one, and horizons move in thirds.
+/// The deadline for purging all tombstones, in grace periods. A tombstone must be one grace period old, and
+/// GC watermarks advance in thirds of one.
 const PURGED_GRACES: Micros = 3;
-/// No operation takes longer.
+/// An upper bound on the duration of any operation.
 const DRAIN_TIME: Micros = 10 * SECOND;
 
-/// What a record shows.
+/// The client-visible content of a record.
 #[derive(Debug, PartialEq)]
 struct Shown {
     view: String,
@@ -49,10 +51,10 @@ struct Shown {
 }
 
 impl World {
-    /// Runs everything.
+    /// Runs all phases.
     ///
     /// # Errors
-    /// What was violated, with the history of the key it was about.
+    /// Returns the violation, with the history of the affected key.
     pub(crate) fn run(&mut self) -> Result<Report, String> {
         let result = self.phases();
         self.report.finish(&self.env, &self.checkers, self.strikes);
@@ -100,7 +102,7 @@ impl World {
             let owed = self.checkers.check_owed(&self.plan, &self.nodes, &self.history, &self.env.owed)?;
             self.report.owed += owed as u64;
             if self.plan.weather.repeats_per_mille == 0 {
-                // A repair that comes once more, late, brings no hint with it.
+                // A repair message that is duplicated and arrives late carries no hint.
                 self.env.owed.check_forgotten(&self.nodes, &self.ring)?;
             }
         }
@@ -118,7 +120,7 @@ impl World {
         self.purge_everything()
     }
 
-    /// Runs until every node runs, is linked with every other, and is believed by them.
+    /// Runs until every node is up, is connected to every other node, and is considered alive by all of them.
     fn settle(&mut self) -> Result<(), String> {
         let end = self.env.queue.now() + SETTLE_TIME_MAX;
         while !self.is_settled() {
@@ -127,7 +129,8 @@ impl World {
             }
             self.run_until(self.env.queue.now() + SECOND)?;
         }
-        // What was sent before counts as sent before.
+        // Drain the messages sent before the recovery, so that they are not attributed to the recovered
+        // cluster.
         self.run_until(self.env.queue.now() + DRAIN_TIME)
     }
 
@@ -135,7 +138,7 @@ impl World {
         self.what_is_missing().is_empty()
     }
 
-    /// What keeps the cluster from having recovered; empty if nothing.
+    /// Describes why the cluster has not recovered yet, or returns an empty string if it has.
     fn what_is_missing(&self) -> String {
         let truth = UnixMillis(truth_ms(self.env.queue.now()));
         for node in &self.nodes {
@@ -167,7 +170,7 @@ impl World {
         String::new()
     }
 
-    /// Whose hybrid clock is so far ahead that another refuses it.
+    /// Describes a hybrid logical clock that is so far ahead that another node rejects it.
     fn who_is_refused(&self, truth: UnixMillis) -> Option<String> {
         let clocks: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
         for here in &clocks {
@@ -180,14 +183,15 @@ impl World {
         None
     }
 
-    /// Whose data has lapsed and has not come back empty yet, or is not known to have.
+    /// Describes the expired members that have not rejoined empty, or that some node does not know to have
+    /// rejoined.
     fn who_has_lapsed(&self) -> Option<String> {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let lapsed: BTreeSet<_> = processes.flat_map(|process| process.topology.lapsed()).collect();
         (!lapsed.is_empty()).then(|| format!("{lapsed:?} have not come back empty"))
     }
 
-    /// Invariant 14.
+    /// Checks linearizability (invariant 14).
     fn check_linear(&mut self) -> Result<(), String> {
         self.report.judged += self.checkers.check_linear().map_err(|(key, what)| {
             self.judged = key;
@@ -196,7 +200,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs until no node keeps a hint (invariant 6).
+    /// Runs until no node holds a hint (invariant 6).
     fn drain_hints(&mut self) -> Result<(), String> {
         let end = self.env.queue.now() + HINTS_TIME_MAX;
         while let Some(what) = self.nodes.iter().find_map(|node| {
@@ -211,8 +215,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets nodes compare what they hold, as each does by itself in time, until all have compared everything since hints
-    /// were gone.
+    /// Runs periodic anti-entropy until every node has completed a full pass that started after the hints
+    /// drained.
     fn compare_everything(&mut self) -> Result<(), String> {
         if self.env.compare_interval.is_none() {
             self.env.compare_interval = Some(COMPARE_INTERVAL);
@@ -231,7 +235,7 @@ impl World {
         }
     }
 
-    /// The trees of all replicas agree, and tell the truth.
+    /// Checks that the Merkle digests of all replicas agree.
     fn check_roots(&mut self) -> Result<(), String> {
         for slot in slots_of(&self.plan.keys) {
             let range = PrefixRange::of_slot(slot);
@@ -242,7 +246,7 @@ impl World {
                 self.nodes.iter().map(|node| node.with_store(|store| store.purge_horizon(slot).hidden));
             let first = sums.next();
             if horizons.collect::<BTreeSet<Hlc>>().len() > 1 {
-                // Not all replicas hide what is dead at the same moment.
+                // Replicas advance their GC watermarks at different times.
                 continue;
             }
             if let Some(other) = sums.find(|(_, sums)| Some(sums) != first.as_ref().map(|(_, sums)| sums)) {
@@ -252,8 +256,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets nodes purge what is dead by now, as they do by themselves: then no row of it is on any disk, and what lives
-    /// still does.
+    /// Lets the nodes' own tombstone GC purge everything deleted or expired by now. Checks that none of it
+    /// remains on any disk, and that live data is unchanged.
     fn purge_everything(&mut self) -> Result<(), String> {
         let Some(grace) = self.env.grace else { return Ok(()) };
         let live = self.live_keys();
@@ -284,7 +288,7 @@ impl World {
         self.nodes.iter().find_map(|node| node.dead_left(self.env.queue.now(), dead_before))
     }
 
-    /// What each replica of each key shows.
+    /// The client-visible content of each replica of each key.
     fn live_keys(&self) -> Vec<Vec<Option<Shown>>> {
         let truth = UnixMillis(truth_ms(self.env.queue.now()));
         let shown = |record: &Record| {
@@ -298,7 +302,7 @@ impl World {
         self.plan.keys.iter().enumerate().map(held).collect()
     }
 
-    /// Nothing is left over: every operation has ended, and every lock is free (invariant 10).
+    /// Checks for leaks: every operation has ended, and every lock is free (invariant 10).
     fn check_idle(&self) -> Result<(), String> {
         if let Some(operation) = self.history.unsettled().next() {
             return Err(format!("it never ended\n{operation}"));
@@ -322,7 +326,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads every key at QUORUM, then at ALL: what must be there is there, and afterwards everywhere.
+    /// Reads every key at QUORUM, then at ALL. Checks that no required write is lost; read repair then
+    /// updates every replica.
     fn read_everything(&mut self) -> Result<(), String> {
         for key in 0..self.plan.keys.len() {
             self.judged = key;
@@ -343,7 +348,7 @@ impl World {
         self.run_until(self.env.queue.now() + SECOND)
     }
 
-    /// Every replica sweeps what has expired, as each would by itself a little later.
+    /// Runs the expiry sweeper on every replica, as each would itself a little later.
     fn sweep_everything(&mut self) {
         let until = UnixMillis(truth_ms(self.env.queue.now()));
         let sweep = |store: &Store| {
@@ -355,7 +360,8 @@ impl World {
         self.nodes.iter().for_each(|node| node.with_store(sweep));
     }
 
-    /// Invariant 6: all replicas of every key are equal, cell for cell, as a read shows them and as a full scan does.
+    /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in point reads and in a
+    /// full scan.
     fn check_equal(&mut self) -> Result<(), String> {
         for (index, key) in self.plan.keys.iter().enumerate() {
             self.judged = index;
@@ -367,7 +373,8 @@ impl World {
         Ok(())
     }
 
-    /// A node's count of its live keys, kept without reading them, is what a full scan finds, once what was in doubt is settled.
+    /// Checks that a node's incrementally maintained key count matches a full scan, after uncertain counts
+    /// are recomputed.
     fn check_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(truth_ms(self.env.queue.now()));
         let (live, counts) = node
@@ -377,7 +384,7 @@ impl World {
                     record.without_dead(horizon.hidden).view(now).is_some()
                 };
                 let live = entries.iter().filter(is_live).count() as u64;
-                // The server does so by itself, a little at a time.
+                // The server does this incrementally in the background.
                 while store.settle_counts(now, usize::MAX)? {}
                 Ok::<_, StorageError>((live, store.count_keys(&SlotSet::all(), now)?))
             })
@@ -389,7 +396,8 @@ impl World {
         Ok(())
     }
 
-    /// A full scan of a node's disk finds the keys that reads through the row cache find, and of each the same, byte for byte.
+    /// Checks that a full scan of a node's disk returns the same keys and bytes as reads through the row
+    /// cache.
     fn check_scan(&self, node: &Node) -> Result<(), String> {
         let page = node.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true));
         let page = page.map_err(|error| error.to_string())?;
@@ -400,7 +408,7 @@ impl World {
             let scanned = scanned.remove(&key.name[..]).cloned().unwrap_or_default();
             let scanned = scanned.under_horizon(node.with_store(|store| store.horizon(key.db)));
             let read = node.holds(key.key_ref());
-            // What is dead is still there, and not shown.
+            // Dead rows below the GC watermark may still be on disk, but reads hide them.
             let hidden = self.env.hidden(key.key_ref().slot());
             let alive = |record: &Record| meaning(&record.without_dead(hidden), key.key_ref());
             if alive(&read) != alive(&scanned) {

@@ -1,4 +1,4 @@
-//! What can happen, and to which node.
+//! The events of the discrete-event simulation, and the node that each one targets.
 
 use gyre_cluster::control::Job;
 use gyre_cluster::coordinator::{OpId, Tag, Ticket};
@@ -11,41 +11,41 @@ use crate::fault::FaultEvent;
 use crate::network::{LinkIndex, Packet, WorkerAt};
 use crate::queue::{Micros, Queue};
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A message arrives.
     Packet(Packet),
-    /// A link that has carried nothing for long is given up by its owner, if it still carries nothing.
+    /// The owner of a long-idle link closes it, if it is still idle.
     LinkTimeout { link: LinkIndex, connection: u32 },
-    /// The owner of a link learns that it is gone.
+    /// The owner of a link detects that the link is down.
     LinkBroken { link: LinkIndex, connection: u32 },
-    /// The owner of a link that is down dials.
+    /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
-    /// Something of a worker's own; void if its node has restarted since.
+    /// A worker-local event. Ignored if the node has restarted since it was scheduled.
     Worker { at: WorkerAt, boot: u32, local: Local },
-    /// Something of a node's own; void if it has restarted since.
+    /// A node-local event. Ignored if the node has restarted since it was scheduled.
     Node { node: usize, boot: u32, local: NodeLocal },
     /// A client's operation reaches its node.
     Invoke { node: usize, tag: Tag },
-    /// A client goes on.
+    /// A client takes its next step.
     Client { client: usize },
-    /// A client has waited long enough for an operation.
+    /// A client's timeout for an operation expires.
     Patience { tag: Tag },
-    /// Something goes wrong, or is mended.
+    /// A fault starts or ends.
     Fault(FaultEvent),
     /// A database is flushed.
     Flush,
 }
 
-/// What a worker waits for.
+/// An event that a worker waits for.
 #[derive(Debug)]
 pub(crate) enum Local {
-    /// Its batch has reached the disk.
+    /// The worker's batch has reached the disk.
     Commit,
-    /// Under a mutation: whoever waits for the batch is told too early.
+    /// Planted bug: the operations that wait for the batch are notified too early.
     EarlyAcknowledgement,
-    /// A timer of its coordinator is due.
+    /// A timer of the worker's coordinator is due.
     Tick { at: u64 },
     /// A record was read from the disk.
     Record { ticket: Ticket, key: KeyBuf },
@@ -53,29 +53,29 @@ pub(crate) enum Local {
     Page { ticket: Ticket, range: ScanRange },
     /// A page was counted.
     Count { ticket: Ticket, slots: SlotSet },
-    /// A deletion horizon was made durable.
+    /// A flush version was persisted.
     Horizon { ticket: Ticket, databases: Databases, version: Version },
-    /// An operation has the lock it waited for.
+    /// An operation has acquired the lock that it waited for.
     Locked { op: OpId, key_hash: u64 },
 }
 
-/// What a node does by itself.
+/// A background event of a node.
 #[derive(Debug)]
 pub(crate) enum NodeLocal {
-    /// Puts everything on stable storage.
+    /// Syncs all data to stable storage.
     Sync,
     /// Drops superseded rows.
     Compact,
-    /// Its control plane is due.
+    /// The control plane's timer is due.
     Control { at: u64 },
-    /// All that its workers had taken before they refused what is asked by an earlier epoch is on the disk.
+    /// All rows that the workers accepted before they fenced off earlier epochs are on disk.
     Fenced { epoch: u64 },
-    /// Has done a job for its control plane, which took so long.
+    /// A background job of the control plane has completed, after `took`.
     Job { job: Box<Job>, took: Micros },
 }
 
 impl Event {
-    /// The node that must run for this to happen; a paused one gets it later.
+    /// The node that must be running for this event. A paused node receives the event when it resumes.
     pub(crate) fn node(&self, nodes: usize) -> Option<usize> {
         match self {
             Event::Packet(packet) => Some(packet.receiver(nodes)),
@@ -88,7 +88,7 @@ impl Event {
         }
     }
 
-    /// Adds what happens to the hash of everything that has happened.
+    /// Adds this event to the hash of the event trace.
     pub(crate) fn fold_into<E>(&self, queue: &mut Queue<E>) {
         let (kind, detail) = match self {
             Event::Packet(packet) => {

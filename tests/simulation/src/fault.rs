@@ -1,4 +1,4 @@
-//! What goes wrong, when, and how it is mended.
+//! Fault injection: the kinds of fault, their scheduling, and their recovery.
 
 use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
 use gyre_storage::FsyncPolicy;
@@ -8,37 +8,37 @@ use crate::network::{LinkIndex, WORKERS, WorkerAt};
 use crate::queue::{HOUR, MS, Micros, SECOND};
 use crate::world::World;
 
-/// So long after a clock was set right others may still count it among the wrong ones.
+/// For this long after a clock is corrected, peers may still count it as wrong.
 const CLOCK_FORGOTTEN_AFTER: Micros = 6 * SECOND;
 
 /// Kinds of fault that a plan chooses from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
-    /// The cluster falls into two parts.
+    /// The network is partitioned into two sides.
     Partitions,
-    /// A part hears another, and is not heard.
+    /// One side receives the other side's messages, but its own messages are blocked.
     OneWayPartitions,
     /// Two nodes cannot reach each other.
     BrokenPairs,
-    /// Links break for no reason.
+    /// Links disconnect spontaneously.
     BrokenLinks,
-    /// Nothing moves on one link, though it stays open.
+    /// One link stays open but delivers nothing.
     FrozenLinks,
     /// A node's links are many times slower.
     SlowNodes,
-    /// A process is killed (kill -9): what it gave to the system stays.
+    /// A process is killed (kill -9). Data already written to the OS survives.
     Kills,
-    /// A machine loses power: what was not synced is gone.
+    /// A machine loses power, and with it all unsynced data.
     PowerLosses,
-    /// Every process is killed, one soon after the other.
+    /// All processes are killed in quick succession.
     RestartStorms,
     /// A process stops for a while (SIGSTOP).
     Pauses,
-    /// A wall clock is set wrong by less than the allowed drift.
+    /// A wall clock is stepped by less than the allowed drift.
     ClockSteps,
-    /// A wall clock is set wrong by up to an hour, while most others are right.
+    /// A wall clock is stepped by up to an hour, while most other clocks are correct.
     ClockJumps,
-    /// The same, whatever the others are.
+    /// A wall clock is stepped by up to an hour, regardless of the other clocks.
     ClockStorms,
     /// A wall clock runs too fast or too slow.
     ClockDrifts,
@@ -48,7 +48,7 @@ pub(crate) enum FaultKind {
     FullDisks,
     /// A disk is many times slower.
     SlowDisks,
-    /// A machine comes back with an empty disk.
+    /// A machine restarts with an empty disk.
     DiskLosses,
 }
 
@@ -75,43 +75,43 @@ impl FaultKind {
     ];
 }
 
-/// What happens to a world from outside.
+/// An external event that starts or ends a fault.
 #[derive(Debug)]
 pub(crate) enum FaultEvent {
-    /// Something goes wrong, and then the next thing.
+    /// Injects a random fault and schedules the next one.
     Strike,
-    /// The cluster falls into two halves for so long.
+    /// Partitions the cluster into two halves for the given time.
     Split(Micros),
-    /// These directions are open again.
+    /// Unblocks these (sender, receiver) pairs.
     Unblock(Vec<(usize, usize)>),
-    /// A link moves again.
+    /// A frozen link resumes delivery.
     Thaw(LinkIndex),
-    /// A node's links are as fast as others'.
+    /// A slow node's links return to normal speed.
     Quicken(usize),
-    /// A node or a link does not answer for a while.
+    /// A node or a link becomes unresponsive for a while.
     Freeze,
     /// Two processes are killed.
     Crash,
-    /// Some node goes away for long.
+    /// A random node goes down for a long time.
     Away,
-    /// An operator orders a change of the ring.
+    /// An operator requests a ring change.
     Order,
-    /// A process is killed, and started again so much later.
+    /// A process is killed, and restarted after the given time.
     Kill(usize, Micros),
     /// A machine is started.
     Start(usize),
-    /// A node has learned that what it holds has lapsed.
+    /// A node has learned that it is an expired member, and must rejoin empty.
     Rejoin(usize),
-    /// A paused process goes on.
+    /// A paused process resumes.
     Resume(usize),
-    /// A clock is set right.
+    /// A clock is corrected.
     SetClock(usize),
-    /// A disk works again; a process that its failure has stopped is started.
+    /// A disk recovers. A process that its failure had stopped is restarted.
     MendDisk(usize),
 }
 
 impl World {
-    /// Carries a fault, or its end, out.
+    /// Starts or ends a fault.
     pub(crate) fn fault(&mut self, event: FaultEvent) {
         match event {
             FaultEvent::Strike if self.is_healing => {}
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// Cuts a random part off; in a one-way partition it is still heard.
+    /// Partitions off a random subset of nodes. In a one-way partition, only one direction is blocked.
     fn partition(&mut self, length: Micros, is_one_way: bool) {
         let nodes = self.plan.nodes;
         let share = self.env.random.pick(&[200, 500]);
@@ -230,7 +230,7 @@ impl World {
         self.block(pairs, length);
     }
 
-    /// Blocks directions for a while.
+    /// Blocks the (sender, receiver) `pairs` for `length`.
     pub(crate) fn block(&mut self, pairs: Vec<(usize, usize)>, length: Micros) {
         pairs.iter().filter(|(from, to)| from != to).for_each(|&(from, to)| self.env.network.block(from, to));
         let pairs = pairs.into_iter().filter(|(from, to)| from != to).collect();
@@ -272,7 +272,7 @@ impl World {
         }
     }
 
-    /// One node after the other is away.
+    /// Takes one node at a time down for a long period.
     fn away(&mut self) {
         if self.is_healing {
             return;
@@ -280,7 +280,7 @@ impl World {
         let (away, grace) = (self.plan.away.clone(), self.plan.grace.unwrap_or(HOUR));
         let mut length = self.env.random.pick(&away);
         if length >= grace && !self.is_whole() {
-            // What it alone has would be given up with it.
+            // If the node expired now, data that only it holds would be lost.
             length = self.env.random.pick(&away).min(grace / 2);
         }
         if self.nodes.iter().all(|node| node.process.is_some()) {
@@ -332,13 +332,13 @@ impl World {
         self.later(length, FaultEvent::SetClock(node));
     }
 
-    /// A machine is started, unless it runs.
+    /// Starts a machine, unless it is running.
     fn start(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             return;
         }
         if !self.nodes[node].start(&mut self.env) {
-            // Its disk does not let it; whoever mends that starts it.
+            // The disk prevents startup, so retry until it has recovered.
             let delay = self.env.random.within(SECOND..3 * SECOND);
             self.later(delay, FaultEvent::Start(node));
         }
@@ -348,7 +348,7 @@ impl World {
         self.nodes[node].disk.set_room(None);
         self.nodes[node].disk_slowness = 1;
         if self.unsafe_disks.remove(&node) {
-            // What a failed sync had before it may be gone, whatever the system still shows.
+            // Data written before a failed sync may be lost, even if the OS still returns it.
             self.stop(node, 50 * MS);
             self.lose_rows(node);
         } else if self.nodes[node].is_poisoned() {
@@ -357,12 +357,12 @@ impl World {
         self.later(SECOND, FaultEvent::Start(node));
     }
 
-    /// Whether `node` may lose what it has not synced without breaking the promise of the fsync policy: under `everysec`
-    /// a row is safe if not all who acknowledged it lose it within the same second. So nobody else may have lost rows
-    /// since this node has synced, or be about to.
+    /// Whether `node` may lose its unsynced data without violating the fsync policy's guarantee. Under
+    /// `everysec`, a row is safe unless all nodes that acknowledged it lose it within the same second. So no
+    /// other node may have lost rows since this node last synced, or be about to.
     fn may_lose_rows(&self, node: usize) -> bool {
         if self.plan.grace.is_some() && !self.is_whole() {
-            // A node that is away may be given up with what it holds.
+            // A node that is down may expire, and its data is then discarded.
             return false;
         }
         match self.plan.fsync {
@@ -375,7 +375,7 @@ impl World {
         }
     }
 
-    /// Whether most clocks are right if that of `node` is not.
+    /// Whether a majority of clocks stays correct if the clock of `node` becomes wrong.
     fn may_clock_be_wrong(&self, node: usize) -> bool {
         let now = self.env.queue.now();
         let is_wrong = |other: &&crate::node::Node| {
@@ -387,14 +387,14 @@ impl World {
         2 * wrong < self.plan.nodes
     }
 
-    /// Whether `node` may lose its disk: at most one of the replicas of a key may have, so no two nodes do, and there must
-    /// be a majority besides.
+    /// Whether `node` may lose its disk. At most one replica of a key may do so, so only one node ever does,
+    /// and the other replicas must form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
         let is_first = self.disks_lost.iter().all(|other| *other == node);
         is_first && self.plan.nodes.min(self.plan.replication) >= 3 && self.may_lose_rows(node)
     }
 
-    /// Everything that is wrong is mended, as an operator would who has all hands.
+    /// Ends all faults at once.
     pub(crate) fn heal(&mut self) {
         self.is_healing = true;
         let now = self.env.queue.now();

@@ -1,4 +1,4 @@
-//! Flushes: now and then a node deletes all of a database.
+//! Flushes: a random node occasionally deletes a whole database.
 
 use gyre_cluster::coordinator::Tag;
 use gyre_cluster::level::Level;
@@ -17,11 +17,11 @@ use crate::world::World;
 /// Distinguishes flushes from operations on keys.
 const FLUSH: u64 = 1 << 62;
 
-/// Keys, and of each the newest version that is known to be on so many replicas that a flush deletes it.
+/// For each key, the newest version known to be on enough replicas that a flush must delete it.
 pub(crate) type Known = Vec<(usize, Version)>;
 
 impl World {
-    /// Flushes, and comes again.
+    /// Starts a flush and schedules the next one.
     pub(crate) fn flush_and_wait(&mut self) {
         let Some(gap) = self.plan.flush_gap.clone() else { return };
         let delay = self.env.random.within(gap);
@@ -40,7 +40,7 @@ impl World {
         });
     }
 
-    /// A flush has ended.
+    /// Handles the end of a flush.
     pub(crate) fn flushed(&mut self, tag: Tag, outcome: &Outcome) {
         let known = self.flushes.remove(&tag.0).unwrap_or_default();
         match outcome {
@@ -55,7 +55,8 @@ impl World {
 }
 
 impl Node {
-    /// Raises the horizon of `databases`, as its topology document says from then on. Answers whether the disk took it.
+    /// Raises the flush version of `databases` in the node's topology document. Returns whether the document
+    /// was persisted.
     pub(crate) fn raise_horizons(&mut self, env: &mut Env, databases: Databases, version: Version) -> bool {
         let Some(process) = &self.process else { return false };
         let mut topology = process.topology.clone();

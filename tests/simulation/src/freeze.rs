@@ -1,5 +1,6 @@
-//! One node, or one link, stops answering: a frozen process, a cut cable, a connection on which nothing moves. Nobody else may
-//! notice for longer than a second, and what was counted meanwhile is counted once.
+//! The `--freeze` scenario: one node or link becomes unresponsive, through a frozen process, a cut cable or a
+//! stalled connection. Clients of other nodes must be affected for at most a second, and each increment must
+//! be applied once.
 
 use std::fmt;
 
@@ -13,47 +14,51 @@ use crate::world::World;
 
 /// When the first freeze begins.
 const FIRST_AT: Micros = 10 * SECOND;
-/// How long one lasts: less than gossip needs to take a node for dead.
+/// The duration of a freeze: too short for gossip to mark a node down.
 const LENGTH: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
-/// How long everything is well between two.
+/// The fault-free time between two freezes.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
-/// After so long nobody fails any more whom another node can serve.
+/// After this time, no operation fails that another node can serve.
 const NOTICED_WITHIN: Micros = SECOND;
-/// A node that was cut off has its links again by then, and may have been asked to lead before.
+/// A partitioned node has reconnected by then. Until then, it may receive requests as a primary.
 const BACK_WITHIN: Micros = 3 * SECOND;
 
-/// A node or a link that did not answer for a while.
+/// A period in which a node or link was unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Freeze {
-    /// The node whose clients suffer with it, if it is one.
+    /// The frozen or partitioned node, whose own clients are affected too. `None` if only links were
+    /// affected.
     node: Option<usize>,
     begun_at: Micros,
     ended_at: Micros,
 }
 
-/// How it went. Clients of a frozen node, or of one that is cut off, are left out: they wait with it.
+/// The result of the scenario. Excludes the clients of a frozen or partitioned node, because they stall with
+/// it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FreezeReport {
-    /// The run as a whole.
+    /// The report of the whole run.
     pub run: Report,
-    /// How often something froze.
+    /// The number of freezes.
     pub freezes: u64,
-    /// Operations done.
+    /// The number of completed operations.
     pub done: u64,
-    /// Those that began within a second of the freeze and failed,
+    /// The number of failed operations that started within a second of a freeze.
     pub failed_at_first: u64,
-    /// when what was frozen came back,
+    /// The number of operations that failed just after a freeze ended.
     pub failed_at_return: u64,
-    /// and at any other time: the operations.
+    /// Descriptions of the operations that failed at any other time.
     pub failed_otherwise: Vec<String>,
-    /// The longest that an operation took, well or not, in microseconds; of one that had begun before a freeze, since then.
+    /// The highest latency of any operation, in microseconds. An operation that started before a freeze is
+    /// measured from the start of the freeze.
     pub longest: u64,
 }
 
-/// Freezes one thing after the other in a cluster of `nodes` nodes under `seed`, for two minutes.
+/// Freezes one node or link after another in a cluster of `nodes` nodes for two simulated minutes, using
+/// `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker objects: among others if an increment counts twice, or one that was acknowledged does not.
+/// [`Failure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
 pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, Failure> {
     let mut world = World::new(Plan::freezing(seed, nodes));
     world.env.queue.after(FIRST_AT, crate::event::Event::Fault(FaultEvent::Freeze));
@@ -65,7 +70,7 @@ pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, Failure> {
 }
 
 impl World {
-    /// Something freezes, and later the next thing.
+    /// Freezes a random node or link, and schedules the next freeze.
     pub(crate) fn freeze_something(&mut self) {
         if self.is_healing {
             return;
@@ -102,7 +107,7 @@ impl World {
 impl FreezeReport {
     fn count(&mut self, operation: &Operation, freezes: &[Freeze]) {
         let (Some(begun_at), Some(ended_at)) = (operation.begun_at, operation.ended_at) else { return };
-        // The last one that had begun when it ended.
+        // The last freeze that had started when the operation ended.
         let last = freezes.iter().rev().find(|freeze| freeze.begun_at <= ended_at);
         let suffers = last.is_some_and(|freeze| {
             freeze.node == Some(operation.node) && begun_at <= freeze.ended_at + BACK_WITHIN
@@ -110,7 +115,7 @@ impl FreezeReport {
         if suffers {
             return;
         }
-        // Who waited before, for a key that was locked, did not wait for this.
+        // Time spent waiting for a key lock before the freeze is not caused by the freeze.
         let waits_since = last.map_or(begun_at, |freeze| begun_at.max(freeze.begun_at));
         self.longest = self.longest.max(ended_at - waits_since);
         let is_first = last.is_some_and(|freeze| begun_at <= freeze.begun_at + NOTICED_WITHIN);

@@ -1,4 +1,5 @@
-//! A sixth more nodes join a large cluster at once, and the network falls into two halves while the ring passes to them.
+//! The `--grow` scenario: a sixth of a large cluster's nodes join at once, and the network is partitioned in
+//! half during the ring transition.
 
 use std::fmt;
 
@@ -13,33 +14,33 @@ use crate::report::Report;
 use crate::runner::Failure;
 use crate::world::World;
 
-/// When they are told to join.
+/// When the new nodes are ordered to join.
 const JOIN_AT: Micros = 20 * SECOND;
-/// How long the cluster is in two.
+/// The duration of the partition.
 const SPLIT_FOR: Micros = 60 * SECOND;
-/// By then each step is through.
+/// The deadline for each transition step.
 const STEP_TIME_MAX: Micros = 15 * MINUTE;
 
-/// How it went.
+/// The result of the scenario.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GrowReport {
-    /// The run as a whole.
+    /// The report of the whole run.
     pub run: Report,
     /// How many nodes there were before, and how many joined.
     pub nodes: (usize, usize),
-    /// How long it took from the order until everyone goes by the new ring, in seconds, with the split.
+    /// Seconds from the join order until all nodes use the new ring, including the partition.
     pub seconds: u64,
-    /// What a node sent for that, on average: messages about decisions, and bytes of topology documents.
+    /// The mean traffic per node for the transition: Paxos messages, and bytes of topology documents.
     pub decide_messages: f64,
     pub document_bytes: f64,
-    /// Bytes of gossip that a node sent in a second for each member, on average.
+    /// The mean gossip bytes that a node sent per second and per member.
     pub gossip_bytes: f64,
 }
 
-/// Lets a cluster grow to `nodes` nodes under `seed`.
+/// Grows a cluster to `nodes` nodes, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker objects, or the ring does not change.
+/// [`Failure`] if a checker finds a violation, or the ring does not change.
 pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
     let mut world = World::new(Plan::growing(seed, nodes));
     let owners = world.plan.owners;
@@ -71,7 +72,8 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
 }
 
 impl World {
-    /// Runs until for every node the ring `is_there`, by the step of its change and the number of its owners.
+    /// Runs until `is_there` holds on every node. It receives the transition step and the number of ring
+    /// owners.
     fn run_until_ring(&mut self, is_there: impl Fn(Option<Step>, usize) -> bool) -> Result<(), String> {
         let end = self.env.queue.now() + STEP_TIME_MAX;
         loop {

@@ -1,4 +1,4 @@
-//! What clients asked for, and how it ended: the complete history, by tag.
+//! The complete history of client operations and their outcomes, indexed by tag.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,7 @@ use gyre_storage::{KeyRef, Version};
 use crate::checkers::{ElementFloor, Floor, SiblingFloor};
 use crate::queue::{Micros, SECOND};
 
-/// What a key is used for, and so what must hold of it.
+/// The workload of a key, which determines its invariants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     /// Blind writes, deletions and reads.
@@ -19,11 +19,11 @@ pub(crate) enum Kind {
     Expiring,
     /// Increments and reads.
     Counter,
-    /// APPENDs of distinct words, and reads.
+    /// APPENDs of distinct tags, and reads.
     Log,
-    /// SET NX, and deletion by whoever holds it.
+    /// SET NX, and deletion by the lock holder.
     Lock,
-    /// Everything that strings without an expiry are for, at STRICT QUORUM.
+    /// All operations on strings without an expiry, at STRICT QUORUM.
     String,
     /// Writes and deletions with contexts, and reads.
     Siblings,
@@ -31,7 +31,7 @@ pub(crate) enum Kind {
     Set,
     /// A list that is nearly empty: elements are pushed and popped.
     Queue,
-    /// Everything.
+    /// All operations.
     Mixed,
 }
 
@@ -62,7 +62,7 @@ impl Key {
         Key { name: format!("{kind:?}-{index}").to_lowercase().into_bytes(), kind, db: 0 }
     }
 
-    /// The number behind its name.
+    /// Parses the key's index from the end of its name.
     pub(crate) fn index_of(name: &[u8]) -> Option<usize> {
         let dash = name.iter().position(|&byte| byte == b'-')?;
         std::str::from_utf8(&name[dash + 1..]).ok()?.parse().ok()
@@ -73,11 +73,11 @@ impl Key {
     }
 }
 
-/// What a client asks for.
+/// The command of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Get,
-    /// SET, of a value that names the operation, perhaps with an expiry so many milliseconds ahead.
+    /// SET of a value that contains the operation's tag, with an optional TTL in milliseconds.
     Set {
         ttl_ms: Option<u64>,
     },
@@ -87,43 +87,43 @@ pub(crate) enum Action {
     Add {
         delta: i64,
     },
-    /// APPEND of a word that names the operation.
+    /// APPEND of the operation's tag.
     Append,
-    /// SET NX of a value that names the operation.
+    /// SET NX of a value that contains the operation's tag.
     Acquire,
-    /// Deletes if the value still is that of the operation `holder`.
+    /// Deletes the key if it still has the value that operation `holder` wrote.
     Release {
         holder: Tag,
     },
     /// GETDEL.
     GetDelete,
-    /// GETEX: a new expiry so many milliseconds ahead, or none.
+    /// GETEX, which sets a TTL in milliseconds or removes the expiry.
     GetExpire {
         ttl_ms: Option<u64>,
     },
     /// VC.GET.
     GetSiblings,
-    /// VC.SET of a value that names the operation, with the context that the operation `from` got or with none, perhaps
-    /// with an expiry so many milliseconds ahead.
+    /// VC.SET of a value that contains the operation's tag, with an optional TTL in milliseconds. Uses the
+    /// context that operation `from` returned, or none.
     SetSibling {
         from: Option<Tag>,
         ttl_ms: Option<u64>,
     },
-    /// VC.DEL with the context that the operation `from` got.
+    /// VC.DEL with the context that operation `from` returned.
     DeleteSiblings {
         from: Tag,
     },
-    /// SADD of a word that names the operation.
+    /// SADD of the operation's tag.
     AddMember,
-    /// SREM of the word that the operation `of` has added.
+    /// SREM of the member that operation `of` added.
     RemoveMember {
         of: Tag,
     },
-    /// RPUSH of a value that names the operation, or LPUSH.
+    /// RPUSH or LPUSH of a value that contains the operation's tag.
     Push {
         is_left: bool,
     },
-    /// LPOP, or RPOP.
+    /// LPOP or RPOP.
     Pop {
         is_left: bool,
     },
@@ -143,19 +143,19 @@ impl Action {
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Not yet.
+    /// The operation has not ended yet.
     Pending,
-    /// As asked.
+    /// The operation succeeded.
     Done,
-    /// A read-modify-write did nothing, by what it read.
+    /// A read-modify-write had no effect, because of the value that it read.
     Refused,
     /// Too few replicas were alive; nothing was sent.
     Unavailable,
-    /// Too few have answered; it may have been done.
+    /// Too few replicas replied; the outcome is unknown.
     TimedOut,
-    /// The node had too much to do; nothing was sent.
+    /// The node was overloaded; nothing was sent.
     Overloaded,
-    /// Its node has stopped, and nobody will ever tell.
+    /// The node stopped, so the outcome will never be reported.
     Lost,
 }
 
@@ -163,14 +163,14 @@ pub(crate) enum End {
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) tag: Tag,
-    /// `None`: of the simulation itself, after everything has come to rest.
+    /// `None` for the simulation's own operations, which run after the cluster is quiescent.
     pub(crate) client: Option<usize>,
     pub(crate) node: usize,
     pub(crate) worker: usize,
     pub(crate) key: usize,
     pub(crate) action: Action,
     pub(crate) levels: Levels,
-    /// When its node took it.
+    /// When the node started the operation.
     pub(crate) begun_at: Option<Micros>,
     pub(crate) ended_at: Option<Micros>,
     pub(crate) end: End,
@@ -178,37 +178,39 @@ pub(crate) struct Operation {
     pub(crate) expiry_ms: Option<u64>,
     /// The version of the row it wrote, or saw.
     pub(crate) version: Option<Version>,
-    /// The value of a counter that it saw.
+    /// The counter value that it observed.
     pub(crate) count: Option<i64>,
-    /// What it must see.
+    /// The lower bound on what it must observe.
     pub(crate) floor: Floor,
-    /// What it must replace, if it writes blindly: it was acknowledged before.
+    /// The previously acknowledged version that it must supersede, if it is a blind write.
     pub(crate) replaces: Version,
-    /// What it must not see: this, or anything older, was flushed before.
+    /// This version and all older ones were flushed before it started, so it must not observe them.
     pub(crate) flushed: Version,
-    /// And of siblings.
+    /// The lower bound on the siblings that it must observe.
     pub(crate) siblings: Option<Box<SiblingFloor>>,
-    /// And of the members of a set or a queue.
+    /// The lower bound on the set or queue members that it must observe.
     pub(crate) elements: Option<Box<ElementFloor>>,
-    /// Only real replicas count for it, so that it binds and is bound by others of its kind.
+    /// Whether only the key's own replicas count toward its quorum, so that it overlaps with other such
+    /// operations.
     pub(crate) is_binding: bool,
-    /// A replica of its key has lost rows meanwhile: what it has seen is no promise.
+    /// Whether a replica of its key lost rows while it ran, so that its result guarantees nothing.
     pub(crate) is_tainted: bool,
-    /// The client does not wait any more.
+    /// Whether the client has stopped waiting.
     pub(crate) is_abandoned: bool,
-    /// Under a mutation: it was done once more since nobody had answered.
+    /// Planted bug: the operation was executed again after it got no reply.
     pub(crate) is_repeated: bool,
 }
 
 impl Operation {
-    /// It may have asked stand-ins: it need not see anything, nor be seen.
+    /// Marks that the operation may have used fallbacks, so it need not observe other operations or be
+    /// observed by them.
     pub(crate) fn unbind(&mut self) {
         self.is_binding = false;
         (self.floor, self.flushed) = (Floor::default(), Version::ZERO);
         (self.siblings, self.elements) = (None, None);
     }
 
-    /// Whether others may rely on what it has seen or done.
+    /// Whether the operation is a guarantee: later operations may rely on what it read or wrote.
     pub(crate) fn is_promise(&self) -> bool {
         self.is_binding && !self.is_tainted
     }
@@ -218,7 +220,7 @@ impl Operation {
 #[derive(Default)]
 pub(crate) struct History {
     operations: Vec<Operation>,
-    /// Those that have not ended.
+    /// The operations that have not ended.
     unsettled: BTreeSet<u64>,
 }
 
@@ -238,7 +240,7 @@ impl History {
         &self.operations
     }
 
-    /// An operation has ended.
+    /// Marks an operation as ended.
     pub(crate) fn settle(&mut self, tag: Tag) {
         self.unsettled.remove(&tag.0);
     }
@@ -248,7 +250,7 @@ impl History {
         self.unsettled.iter().map(|&tag| &self.operations[tag as usize])
     }
 
-    /// A replica has lost rows: marks the operations under way that this touches. They need not see anything.
+    /// Taints the pending operations that a replica's data loss affects, which removes their lower bounds.
     pub(crate) fn taint(&mut self, is_touched: impl Fn(&Operation) -> bool) {
         for &tag in &self.unsettled {
             let operation = &mut self.operations[tag as usize];
@@ -277,7 +279,7 @@ impl History {
         self.operations.iter().rev().find(is_writer)
     }
 
-    /// The last `count` operations on `key`, one a line.
+    /// Formats the last `count` operations on `key`, one per line.
     pub(crate) fn tail(&self, key: usize, count: usize) -> String {
         let mut lines: Vec<String> = self
             .operations

@@ -1,4 +1,5 @@
-//! What the control plane has done with a simulated disk: watched, and under a mutation not quite what it wanted.
+//! Runs the control plane's background jobs on the simulated disk, reports their effects to the checkers, and
+//! injects planted bugs.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 use crate::surroundings::Env;
 
-/// Under a mutation: of so many slots, the trees of one miss everything.
+/// Planted bug: the Merkle tree of one in this many slots omits all keys.
 const MISSED_EVERY: Slot = 4;
 
 impl Node {
-    /// Does `job`, which `took` so long, and gives the control plane the result.
+    /// Runs `job`, with the simulated duration `took`, and passes the result to the control plane.
     pub(crate) fn work(&mut self, env: &mut Env, job: Job, took: Micros) {
         let wall = self.now(env.queue.now()).wall;
         let Some(process) = &mut self.process else { return };
@@ -59,7 +60,7 @@ impl Process {
                 }
                 done
             }
-            // Nothing is compared yet, also not what is known to be missing.
+            // Anti-entropy is still disabled, even for slots that are marked for repair.
             Job::ReadMarks if env.compare_interval.is_none() => Done::Marks(Ok(Vec::new())),
             Job::Repair { ticket, work } => {
                 let replica = Replica { store, env: RefCell::new(env), stored: RefCell::default() };
@@ -94,7 +95,8 @@ impl Process {
         }
     }
 
-    /// Under a mutation: an expired key is deleted, by a tombstone that the sweeping replica stamps.
+    /// Planted bug: the sweeping replica deletes an expired key by creating a new tombstone with its own
+    /// version.
     fn sweep_anew(&self, node: usize, sweep: &Sweep) {
         let mut batch = self.store.batch();
         for due in self.store.expired(sweep.until, sweep.limit).unwrap_or_default() {
@@ -105,12 +107,12 @@ impl Process {
                 batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone });
             }
         }
-        // A disk that fails sweeps nothing either.
+        // If the disk fails, the real sweeper makes no progress either.
         let _ = self.store.commit(&mut batch);
     }
 }
 
-/// Under a mutation: whatever is old enough goes.
+/// Planted bug: purges every tombstone that is old enough, without agreement from the other replicas.
 fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
     let old = Hlc::from_millis(wall.0 - env.grace.unwrap_or_default() / 1_000);
     let horizon = PurgeHorizon { hidden: old, counted: old, purged: old };
@@ -123,7 +125,8 @@ fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
 }
 
 impl Distortion {
-    /// Under a mutation: of the keys of `slot` that were just removed only the tombstone has gone.
+    /// Planted bug: restores the older rows of the keys just purged from `slot`, as if only their tombstones
+    /// were removed.
     fn purged(&mut self, store: &Store, slot: Slot) {
         let Distortion::Kept(kept) = self else { return };
         for (name, record) in kept.iter() {
@@ -131,14 +134,14 @@ impl Distortion {
             if key.slot() == slot && store.read(key).is_ok_and(|record| record.base().hlc == Hlc::ZERO) {
                 let mut batch = store.batch();
                 record.rows(key).for_each(|row| batch.push(&row));
-                // A disk that fails keeps nothing either.
+                // If the disk fails, the rows are not restored.
                 let _ = store.commit(&mut batch);
             }
         }
     }
 }
 
-/// The store of a node, with what watches it.
+/// A node's store, instrumented for the checkers.
 struct Replica<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
@@ -173,7 +176,7 @@ impl ReplicaStore for Replica<'_> {
     }
 }
 
-/// The parts of `range` that a tree with a hole misses.
+/// The parts of `range` that the planted Merkle tree bug omits.
 fn missed(range: PrefixRange) -> Vec<PrefixRange> {
     let slots = (0..SLOTS).filter(|slot| slot % MISSED_EVERY == 1);
     let parts = slots.map(|slot| {

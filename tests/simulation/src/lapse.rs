@@ -1,5 +1,5 @@
-//! The topology document as each process knows it, and passes it on. Members refuse one whose data has lapsed, which learns of that
-//! and comes back empty.
+//! Each process's topology document, its propagation, and member expiry. Nodes reject an expired member,
+//! which learns of its expiry and rejoins empty.
 
 use std::sync::Arc;
 
@@ -21,10 +21,11 @@ use crate::surroundings::Env;
 use crate::world::World;
 
 const META_TOPOLOGY: &str = "topology";
-/// Others may not know yet that a node is back when they decide.
+/// For this long after a node has returned, its peers may still expire it, because they have not noticed its
+/// return.
 const NOTICE: Micros = 60 * SECOND;
 
-/// The document that names all nodes.
+/// The initial topology document, which lists all nodes.
 pub(crate) fn topology(plan: &Plan, vnodes: u32) -> Arc<Topology> {
     let endpoint = |node| Endpoint::new(format!("node-{node}"), 6379);
     let member = |node| Member {
@@ -46,7 +47,7 @@ pub(crate) fn topology(plan: &Plan, vnodes: u32) -> Arc<Topology> {
     Arc::new(topology)
 }
 
-/// The document that a process of node `id` begins with. `None`: its disk takes nothing.
+/// Loads the topology document for a starting process of node `id`. Returns `None` if the disk fails.
 pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
     let known = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
     let mut topology = known.unwrap_or_else(|| (*env.topology).clone());
@@ -57,7 +58,7 @@ pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Op
     Some(topology)
 }
 
-/// As what a node comes back.
+/// The state with which an expired member rejoins.
 struct Rejoin {
     incarnation: u64,
     clock: Hlc,
@@ -65,24 +66,24 @@ struct Rejoin {
 }
 
 impl Node {
-    /// Whether this node refuses what `peer` says, since its data has lapsed.
+    /// Whether this node rejects messages from `peer` because it is an expired member.
     pub(crate) fn refuses(&self, env: &Env, peer: usize) -> bool {
         let topology = self.process.as_ref().map(|process| &process.topology);
         topology.is_some_and(|topology| topology.has_lapsed(node_id(peer), env.incarnations[peer]))
     }
 
-    /// The others go on without what a member holds.
+    /// Expires the member that `vote` names, so that the cluster proceeds without its data.
     pub(crate) fn lapse(&mut self, env: &mut Env, vote: Vote) {
         let Some(process) = &self.process else { return };
         let mut topology = process.topology.clone();
-        // Under a mutation they go on without it, and nobody says so.
+        // Planted bug: the cluster proceeds without the member, but does not record its expiry.
         let is_told = env.mutation != Some(Mutation::HorizonNotAgreed);
         if is_told && topology.lapse(vote.member, vote.incarnation) {
             self.install(env, topology);
         }
     }
 
-    /// A document has come.
+    /// Merges a received topology document.
     pub(crate) fn told_document(&mut self, env: &mut Env, bytes: &[u8]) {
         let Some(process) = &self.process else { return };
         let other = Topology::decode(bytes).expect("what was encoded can be decoded");
@@ -92,7 +93,7 @@ impl Node {
         }
     }
 
-    /// Uses `topology` from now on, if the disk takes it.
+    /// Persists and applies `topology`. Returns `false` if it cannot be persisted.
     pub(crate) fn install(&mut self, env: &mut Env, topology: Topology) -> bool {
         let Some(process) = &mut self.process else { return false };
         let stored = process.store.meta_put(META_TOPOLOGY, &topology.encode());
@@ -123,7 +124,8 @@ impl Node {
         true
     }
 
-    /// Tells the control plane the document. Under a mutation that says that whoever is down has lapsed.
+    /// Passes the topology document to the control plane. Under a planted bug, it lists every down node as
+    /// expired.
     pub(crate) fn tell_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.keepers));
@@ -136,14 +138,14 @@ impl Node {
         self.control(env, Input::Topology { topology: Box::new(topology), ring });
     }
 
-    /// Under that mutation: somebody is down, or back.
+    /// Under that planted bug, updates the control plane's document when a peer goes down or returns.
     pub(crate) fn distort_topology(&mut self, env: &mut Env) {
         if env.mutation == Some(Mutation::HorizonNotAgreed) {
             self.tell_topology(env);
         }
     }
 
-    /// Closes every link with `peer`, made by either.
+    /// Closes every link with `peer`, in both directions.
     fn close_links(&self, env: &mut Env, peer: usize) {
         for (owner, other) in [(self.index, peer), (peer, self.index)] {
             for worker in 0..WORKERS {
@@ -155,7 +157,7 @@ impl Node {
         }
     }
 
-    /// As what it comes back, if what it holds has lapsed.
+    /// The state with which this node rejoins, or `None` if it has not expired.
     fn rejoin(&self, env: &Env) -> Option<Rejoin> {
         let process = self.process.as_ref().filter(|_| self.refuses(env, self.index))?;
         let mut topology = process.topology.clone();
@@ -165,7 +167,7 @@ impl Node {
         Some(Rejoin { incarnation, clock: process.hlc.now(), topology })
     }
 
-    /// Makes the store of the stopped node, which is empty, that of its next incarnation.
+    /// Initializes the stopped node's empty store for its next incarnation.
     fn begin_anew(&mut self, Rejoin { incarnation, clock, topology }: &Rejoin) {
         self.incarnation = incarnation - 1;
         self.with_store(|store| {
@@ -180,7 +182,7 @@ impl Node {
 }
 
 impl World {
-    /// Whether either node refuses the other, since its data has lapsed. One that has lapsed is told so.
+    /// Whether either node rejects the other as an expired member. If `owner` has expired, it is notified.
     pub(crate) fn is_refused(&mut self, owner: usize, peer: usize) -> bool {
         let is_lapsed = self.nodes[peer].refuses(&self.env, owner);
         if is_lapsed {
@@ -193,7 +195,7 @@ impl World {
         is_lapsed || self.nodes[owner].refuses(&self.env, peer)
     }
 
-    /// A node has learned that what it holds has lapsed: it comes back empty.
+    /// Restarts a node with an empty store, after it has learned that it is an expired member.
     pub(crate) fn rejoin(&mut self, node: usize) {
         if self.nodes[node].is_paused {
             return self.env.queue.after(SECOND, Event::Fault(FaultEvent::Rejoin(node)));
@@ -215,7 +217,7 @@ impl World {
         self.env.queue.after(SECOND, Event::Fault(FaultEvent::Start(node)));
     }
 
-    /// Only a node that nobody has seen for the grace period is given up.
+    /// Checks that a node expired only after it was unreachable for the whole grace period.
     fn check_absence(&self, node: usize) -> Result<(), String> {
         let (now, grace) = (self.env.queue.now(), self.env.grace.unwrap_or_default());
         let (from, until) = self.absences[node].unwrap_or((now, None));
@@ -226,7 +228,8 @@ impl World {
         Err(format!("node {node} was given up, though it was away only for {} s", length / SECOND))
     }
 
-    /// A process has stopped, or (`false`) has a link again: notes since when nobody sees it.
+    /// Records the start of an absence when a process stops, or its end (`is_away` is `false`) when the node
+    /// has a link again.
     pub(crate) fn note_absence(&mut self, node: usize, is_away: bool) {
         let now = self.env.queue.now();
         match &mut self.absences[node] {
@@ -237,7 +240,8 @@ impl World {
         }
     }
 
-    /// Whether each replica has the newest rows of all its keys, all run, and no disk is about to lose something.
+    /// Whether every replica has the newest rows of all its keys, all nodes are up, and no disk is about to
+    /// lose data.
     pub(crate) fn is_whole(&self) -> bool {
         if !self.unsafe_disks.is_empty() || self.nodes.iter().any(|node| node.process.is_none()) {
             return false;

@@ -1,9 +1,11 @@
-//! A whole Gyre cluster in one thread under virtual time: the production cores, unchanged, with a network, disks,
-//! clocks and clients around them that do the worst they may, all from one seed; and checkers that judge what clients
-//! saw. `docs/simulation.md` says what is simulated and what exactly is asserted.
+//! Deterministic simulation of a whole Gyre cluster, in one thread under virtual time. The unmodified
+//! production cores run against an adversarial network, disks, clocks and clients, all driven by one seed,
+//! and checkers validate what the clients observe. `docs/simulation.md` describes what is simulated and what
+//! is asserted.
 //!
-//! [`run_seed`] runs one seed. What the seed stands for is decided by a plan; a world has nodes, each with a disk, a
-//! clock and perhaps a process; everything that happens is an event in one queue. The same seed gives the same events.
+//! [`run_seed`] runs one seed. A plan derives the run's parameters from the seed. A world consists of nodes,
+//! each with a disk, a clock and possibly a running process. All events go through one queue, and the same
+//! seed produces the same events.
 
 #![expect(
     clippy::indexing_slicing,

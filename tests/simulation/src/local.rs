@@ -1,4 +1,4 @@
-//! What a node and its workers do by themselves when the time has come.
+//! Handlers for the local events of a node and its workers: timers and disk completions.
 
 use gyre_cluster::control::Input;
 use gyre_cluster::message::{Reason, ScanRange};
@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::surroundings::Env;
 
 impl Node {
-    /// Does what a worker was waiting for.
+    /// Handles a worker-local event.
     pub(crate) fn local(&mut self, env: &mut Env, worker: usize, local: Local) {
         match local {
             Local::Commit => self.commit(env, worker),
@@ -55,12 +55,12 @@ impl Node {
         }
     }
 
-    /// Does what the node does by itself.
+    /// Handles a node-local event.
     pub(crate) fn node_local(&mut self, env: &mut Env, local: NodeLocal) {
         match local {
             NodeLocal::Sync => {
                 if let Some(process) = &self.process {
-                    // A failure poisons the store, which the world sees.
+                    // A failure poisons the store, which the world detects.
                     let _ = process.store.sync();
                 }
                 self.schedule_sync(env);
@@ -69,7 +69,8 @@ impl Node {
                 if let Some(process) = &self.process
                     && process.store.sync().is_ok()
                 {
-                    // RocksDB merges files, which are on stable storage; so must be what this merges.
+                    // RocksDB compacts only files that are on stable storage, so the simulation syncs before
+                    // it compacts.
                     let _ = process.store.compact();
                 }
                 self.schedule_compaction(env);

@@ -1,7 +1,8 @@
-//! Deliberate bugs, each of which the checkers must find.
+//! Planted bugs, each of which the checkers must detect.
 //!
-//! All of them are made around the production cores, not in them: the shell acknowledges too early, answers from an old
-//! snapshot, asks for a lower level than the client did, and so on. So the cores need no switch for them.
+//! All of them are injected in the shell around the production cores: it acknowledges too early, reads from
+//! an old snapshot, requests a lower consistency level than the client did, and so on. The cores therefore
+//! need no test switches.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -11,74 +12,75 @@ use gyre_cluster::modify::context::CausalContext;
 use gyre_storage::siblings::Dot;
 use gyre_storage::{Hlc, KeyRef, Record};
 
-/// A deliberate bug.
+/// A planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutation {
-    /// A replica acknowledges a row while its batch is still on the way to the disk.
+    /// A replica acknowledges a row before its batch has reached the disk.
     AckBeforeApply,
-    /// A read whose replicas disagree answers without having repaired those on other nodes.
+    /// A read whose replicas disagree replies without repairing the remote replicas.
     NoReadRepair,
-    /// A replica shows the row that arrived last instead of the one of the greatest version.
+    /// A replica returns the row that arrived last instead of the one with the greatest version.
     ArrivalOrder,
-    /// A node does not take notice of the clocks that messages carry.
+    /// A node ignores the hybrid logical clock timestamps on messages.
     ClockNotMerged,
-    /// A node answers reads from what it first read, whatever was written since.
+    /// A node keeps serving the first record that it read for a key, ignoring later writes.
     StaleCache,
-    /// One replica fewer than the level asks for is enough.
+    /// An operation succeeds with one replica fewer than its level requires.
     QuorumOffByOne,
-    /// A process that is killed takes the hints it keeps with it.
+    /// A node loses its hints when its process is killed.
     HintLostInCrash,
-    /// A hint is removed when its record is sent, not when that is acknowledged.
+    /// A hint is removed when its record is sent, instead of when the target acknowledges it.
     HintDroppedEarly,
-    /// A node stamps by its wall clock, whatever the others' say.
+    /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
     OwnClockBelieved,
-    /// A process that starts does not begin where its clock was.
+    /// A starting process does not resume from its durable clock mark.
     ClockMarkForgotten,
-    /// The sweeper deletes what has expired by a tombstone that it stamps itself.
+    /// The expiry sweeper deletes expired keys by creating new tombstones with its own versions.
     SweptAnew,
-    /// The trees of some slots miss everything.
+    /// The Merkle trees of some slots omit all keys.
     TreeMissesLeaf,
-    /// A process that is killed takes the marks of dirty segments with it.
+    /// A node loses the dirty marks of its Merkle tree segments when its process is killed.
     DirtyMarkLost,
-    /// A node that has lost its disk writes counter cells under a name it had before.
+    /// A node that has lost its disk reuses an earlier actor ID for counter cells.
     ActorReused,
-    /// The context that a client gets claims to have seen what was written a little later.
+    /// The causal context returned to a client also covers slightly later writes.
     ContextTooWide,
-    /// A write with a context replaces nothing.
+    /// A write with a causal context supersedes no sibling.
     ContextIgnored,
-    /// An increment whose primary does not answer is sent to the next one.
+    /// An increment whose primary does not reply is resent to the next primary.
     ForwardedTwice,
-    /// A primary begins what was forwarded to it however late it comes.
+    /// A primary executes a forwarded request even after its deadline.
     DeadlineIgnored,
-    /// What is old enough is removed, whoever lacks it.
+    /// Tombstones are purged by age alone, even if a replica lacks them.
     PurgedByAge,
-    /// Of what is removed only the tombstone goes, not the older rows.
+    /// Tombstone GC removes only the tombstone, and leaves the older rows.
     TombstonePurgedAlone,
-    /// Replicas agree on horizons without those that are down.
+    /// Replicas agree on GC watermarks without the replicas that are down.
     HorizonNotAgreed,
-    /// A node whose data has lapsed comes back with it.
+    /// An expired member rejoins with its old data.
     LapsedKept,
-    /// Replicas do not say that what they store is not the newest.
+    /// Replicas do not report that a row they store is superseded.
     OvertakenIgnored,
-    /// A replica accepts the row of a read-modify-write whatever it holds.
+    /// A replica accepts the row of a read-modify-write without the compare-and-set check.
     ApartIgnored,
-    /// Who leads a read-modify-write stores its row before anybody has accepted it.
+    /// The primary of a read-modify-write stores its row before any other replica has accepted it.
     LeaderFirst,
-    /// Nobody hears that a read-modify-write has not seen what is stored behind it.
+    /// A blind write is not notified when a read-modify-write with a later version may have missed it.
     ChangeUnmarked,
-    /// Replicas accept what another leader has taken over.
+    /// After a primary failover, replicas still accept the former primary's write.
     TakenOverAccepted,
-    /// Who takes a read-modify-write over does it whether it has been done or not.
+    /// After a primary failover, the new primary executes the read-modify-write even if it was already
+    /// applied.
     TakenOverDone,
-    /// Locks of keys keep nobody out.
+    /// Key locks provide no mutual exclusion.
     KeysUnlocked,
-    /// Requests ask the old owners alone while the ring passes to the new ones.
+    /// During a ring transition, requests go only to the old owners.
     BridgeIgnored,
-    /// Clients that keep copies do not hear of what a repair or a hint has brought.
+    /// Writes delivered by a repair or a hint do not invalidate client-side cache entries.
     RepairUntold,
-    /// Who leads a change of a collection does not wait until another replica accepts it.
+    /// The primary of a read-modify-write on a collection does not wait for another replica to accept it.
     AcceptanceAssumed,
-    /// Participants prepare a transaction whatever they hold.
+    /// Participants prepare a transaction without validating its reads.
     ValidationSkipped,
     /// The coordinator of a transaction applies it before any participant has prepared.
     CoordinatorFirst,
@@ -86,13 +88,13 @@ pub enum Mutation {
     ReadsDoNotWait,
     /// Intents and votes do not survive a restart.
     IntentLostInCrash,
-    /// A participant drops its intent once the coordinator is given up.
+    /// A participant drops its intent when it considers the coordinator failed.
     IntentDropped,
     /// A coordinator waits for a majority that a rejection has made impossible.
     RejectionIgnored,
     /// The keys of a failed coordinator stay blocked for five seconds.
     RecoveryDelayed,
-    /// Replicas store an increment without comparing what it was made from.
+    /// Replicas store an increment without the compare-and-set check.
     IncrementUnchecked,
     /// Participants do not notice increments that a transaction has not read.
     IncrementOverlooked,
@@ -103,7 +105,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All of them.
+    /// All planted bugs.
     pub const ALL: [Mutation; 43] = [
         Mutation::AckBeforeApply,
         Mutation::NoReadRepair,
@@ -150,7 +152,7 @@ impl Mutation {
         Mutation::WaitCountsIntents,
     ];
 
-    /// Its name on the command line.
+    /// The bug's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Mutation::AckBeforeApply => "ack-before-apply",
@@ -199,7 +201,7 @@ impl Mutation {
         }
     }
 
-    /// The context that a client has of a read which gave `context`.
+    /// The context that the client receives from a read that returned `context`.
     pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
         const WIDER: u64 = Hlc::from_millis(500).0;
         match mutation {
@@ -215,7 +217,7 @@ impl Mutation {
         }
     }
 
-    /// The level that is asked for where a client wants `level`.
+    /// The level that is actually requested when a client asks for `level`.
     pub(crate) fn distort(mutation: Option<Mutation>, level: Consistency) -> Consistency {
         match (mutation, level) {
             (Some(Mutation::QuorumOffByOne), Consistency::All) => Consistency::Quorum,
@@ -237,15 +239,15 @@ impl FromStr for Mutation {
     }
 }
 
-/// A node's store as a mutation shows it.
+/// How a planted bug distorts a node's store.
 pub(crate) enum Distortion {
-    /// As it is.
+    /// No distortion.
     None,
-    /// What arrived last, by key.
+    /// Reads return the record that arrived last, by key.
     Arrived(BTreeMap<Vec<u8>, Record>),
-    /// What was read first, by key.
+    /// Reads return the record that was read first, by key.
     Stale(BTreeMap<Vec<u8>, Record>),
-    /// As it is, but for the last values of keys, by key, which purging leaves behind.
+    /// Reads are unaffected, but tombstone GC leaves behind these last values, by key.
     Kept(BTreeMap<Vec<u8>, Record>),
 }
 
@@ -259,12 +261,12 @@ impl Distortion {
         }
     }
 
-    /// Whether [`Distortion::committed`] looks at rows.
+    /// Whether [`Distortion::committed`] needs the rows.
     pub(crate) fn wants_rows(&self) -> bool {
         matches!(self, Distortion::Arrived(_) | Distortion::Kept(_))
     }
 
-    /// Rows were committed.
+    /// Records committed rows.
     pub(crate) fn committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
         match self {
             Distortion::Arrived(arrived) => arrived.extend(rows),
@@ -278,7 +280,7 @@ impl Distortion {
         }
     }
 
-    /// What a read of `key` shows where the store has `record`.
+    /// The result of a read of `key` when the store holds `record`.
     pub(crate) fn read(&mut self, key: KeyRef<'_>, record: Record) -> Record {
         match self {
             Distortion::None | Distortion::Kept(_) => record,
@@ -289,7 +291,7 @@ impl Distortion {
 }
 
 impl Mutation {
-    /// Whether it is of purging, and shows only where that goes on.
+    /// Whether the bug appears only with tombstone GC.
     pub const fn is_of_purging(self) -> bool {
         matches!(
             self,
@@ -300,13 +302,13 @@ impl Mutation {
         )
     }
 
-    /// Whether it shows only while the ring changes.
+    /// Whether the bug appears only during ring transitions.
     #[must_use]
     pub const fn is_of_the_ring(self) -> bool {
         matches!(self, Mutation::BridgeIgnored)
     }
 
-    /// Whether it shows only in transactions.
+    /// Whether the bug appears only in transactions.
     #[must_use]
     pub const fn is_of_transactions(self) -> bool {
         matches!(
@@ -324,7 +326,7 @@ impl Mutation {
         )
     }
 
-    /// Whether it shows only to clients that keep copies.
+    /// Whether the bug appears only with client-side caching.
     #[must_use]
     pub const fn is_of_copies(self) -> bool {
         matches!(self, Mutation::RepairUntold)

@@ -1,12 +1,14 @@
-//! The network: links that deliver in order, late, or never.
+//! The simulated network: links that deliver messages in order, late, or never.
 //!
-//! Each worker has one link to every other node, as in the server: it asks, the other answers on the same link. A link
-//! is a TCP connection. What is sent on it arrives in order and once, or the link breaks and everything under way is
-//! lost; a lost packet shows as a delay of everything behind it. Between links nothing is ordered. Beyond what TCP does,
-//! a message may be repeated out of order (never a read-modify-write, a prepare or a ballot): rows and answers must stand that.
+//! As in the server, each worker owns one link to every other node. It sends requests on that link, and the
+//! peer replies on it. A link models a TCP connection: messages arrive in order and once, or the link breaks
+//! and all messages in flight are lost. A lost packet appears as a delay of all later messages. There is no
+//! ordering between links. Unlike TCP, the network may also duplicate a message out of order (never a
+//! read-modify-write, a prepare or a ballot), which rows and replies must tolerate.
 //!
-//! A direction between two nodes may be blocked, or a single link frozen. What is sent meanwhile waits, as in a socket's
-//! buffer, and goes out when that ends, unless the link's owner has given the link up before.
+//! One direction between two nodes can be blocked, and a single link can be frozen. Messages sent meanwhile
+//! are queued, as in a socket buffer, and delivered when the fault ends, unless the owner has closed the link
+//! by then.
 
 use std::collections::VecDeque;
 
@@ -20,17 +22,17 @@ use crate::event::Event;
 use crate::queue::{MS, Micros, Queue, SECOND};
 use crate::random::Random;
 
-/// How many workers a node has.
+/// The number of workers per node.
 pub(crate) const WORKERS: usize = 2;
 
-/// How long a link may carry nothing before its owner gives it up, at least and at most.
+/// The range of timeouts after which the owner closes a stalled link.
 const GIVE_UP: std::ops::Range<Micros> = SECOND..15 * SECOND;
-/// How long after a failure an owner dials again.
+/// The range of delays before an owner reconnects after a failure.
 const REDIAL: std::ops::Range<Micros> = 50 * MS..SECOND;
-/// The first retransmission of TCP; doubles.
+/// The initial TCP retransmission timeout, which doubles on each retry.
 const RETRANSMIT: Micros = 200 * MS;
 const RETRANSMITS_MAX: u32 = 5;
-/// No message takes longer, unless it is held up by a block.
+/// The maximum latency of a message that is not blocked.
 const DELAY_MAX: Micros = 8 * SECOND;
 
 /// A worker of a node.
@@ -49,28 +51,28 @@ impl LinkIndex {
         LinkIndex(((owner.node * WORKERS + owner.worker) * nodes + peer) as u32)
     }
 
-    /// The worker that asks.
+    /// The worker that sends requests on this link.
     pub(crate) fn owner(self, nodes: usize) -> WorkerAt {
         let at = self.0 as usize / nodes;
         WorkerAt { node: at / WORKERS, worker: at % WORKERS }
     }
 
-    /// The node that answers.
+    /// The node that replies on this link.
     pub(crate) fn peer(self, nodes: usize) -> usize {
         self.0 as usize % nodes
     }
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) link: LinkIndex,
     pub(crate) connection: u32,
-    /// From the peer to the owner.
+    /// Whether the packet travels from the peer to the owner.
     pub(crate) is_answer: bool,
     pub(crate) bytes: Vec<u8>,
     pub(crate) clock: Hlc,
-    /// It counts as sent after everything else, and outside the link's order.
+    /// Whether the packet is a duplicate, which is delivered late and outside the link's order.
     pub(crate) is_repeated: bool,
 }
 
@@ -85,46 +87,46 @@ impl Packet {
     }
 }
 
-/// How good the network is.
+/// The latency and loss parameters of the network.
 #[derive(Clone, Debug)]
 pub(crate) struct Weather {
-    /// The least time a message takes.
+    /// The minimum latency of a message.
     pub(crate) latency: Micros,
-    /// What is added at most, mostly.
+    /// The maximum random delay added to a typical message.
     pub(crate) jitter: Micros,
-    /// How many in a thousand take much longer,
+    /// The number of messages per thousand that have tail latency.
     pub(crate) tail_per_mille: u64,
-    /// by up to this.
+    /// The maximum additional delay of those messages.
     pub(crate) tail: Micros,
-    /// How many packets in a thousand must be sent again.
+    /// The number of packets per thousand that must be retransmitted.
     pub(crate) loss_per_mille: u64,
-    /// How many messages in a thousand arrive once more later.
+    /// The number of messages per thousand that are duplicated later.
     pub(crate) repeats_per_mille: u64,
-    /// How many messages in ten thousand find the queue to the peer full.
+    /// The number of messages per ten thousand that find the send queue full.
     pub(crate) refused_per_myriad: u64,
 }
 
 #[derive(Default)]
 struct Link {
-    /// The number of the connection; 0 while there is none.
+    /// The connection number, or 0 while the link is down.
     connection: u32,
     there: Direction,
     back: Direction,
     pulse: Pulse,
-    /// Nothing moves on this connection, whatever the others between the two nodes do.
+    /// Whether this connection is stalled, independently of the others between the same nodes.
     is_frozen: bool,
 }
 
 #[derive(Default)]
 struct Direction {
-    /// When the last message arrives: nothing sent later arrives earlier.
+    /// The arrival time of the last message. No later message arrives earlier.
     last_at: Micros,
-    /// What cannot be delivered now, and since when.
+    /// The packets that cannot be delivered now. `stalled_since` is when the stall began.
     stalled: VecDeque<Packet>,
     stalled_since: Micros,
 }
 
-/// What the control planes of all nodes have sent.
+/// The control-plane traffic of all nodes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Sent {
     pub(crate) decide_messages: u64,
@@ -143,16 +145,16 @@ impl Sent {
     }
 }
 
-/// Links and what is wrong with them.
+/// All links and their current faults.
 pub(crate) struct Network {
     pub(crate) sent: Sent,
     pub(crate) nodes: usize,
     pub(crate) weather: Weather,
     links: Vec<Link>,
     connections: u32,
-    /// How many blocks lie on each direction, by `from * nodes + to`.
+    /// The number of active blocks on each direction, indexed by `from * nodes + to`.
     blocks: Vec<u16>,
-    /// By how much each direction is slower.
+    /// The latency multiplier of each direction.
     slowness: Vec<u16>,
 }
 
@@ -169,7 +171,7 @@ impl Network {
         }
     }
 
-    /// Sends a request of `from` to node `to`. `false`: it is not sent and never will be.
+    /// Sends a request from worker `from` to node `to`. Returns `false` if it was not sent and never will be.
     pub(crate) fn send(
         &mut self,
         queue: &mut Queue<Event>,
@@ -198,8 +200,8 @@ impl Network {
         true
     }
 
-    /// Sends an answer of node `from` by the link that what it answers came by, whoever's that is; dropped if that is gone,
-    /// or full.
+    /// Sends a reply from node `from` on the link that carried the request, whichever side owns it. Drops the
+    /// reply if the link is closed or full.
     pub(crate) fn respond(
         &mut self,
         queue: &mut Queue<Event>,
@@ -218,7 +220,7 @@ impl Network {
         self.post(queue, random, packet(link, connection, is_answer, message, clock), true);
     }
 
-    /// Under a mutation: lets `from` receive an answer that `to` has not given.
+    /// Planted bug: delivers a forged acknowledgment from `to` to `from`.
     pub(crate) fn pretend_answer(
         &mut self,
         queue: &mut Queue<Event>,
@@ -288,7 +290,7 @@ impl Network {
         delay.min(DELAY_MAX)
     }
 
-    /// Whether a packet that has come through is to be taken in; one that has met a block waits.
+    /// Returns an arriving packet if it can be delivered. A packet that meets a block is queued.
     pub(crate) fn arrives(
         &mut self,
         queue: &mut Queue<Event>,
@@ -307,12 +309,12 @@ impl Network {
         None
     }
 
-    /// What the owner of a link knows of whether its peer lives.
+    /// The owner's liveness state for the peer of a link.
     pub(crate) fn pulse(&mut self, link: LinkIndex) -> &mut Pulse {
         &mut self.links[link.0 as usize].pulse
     }
 
-    /// The name by which the receiver of a request answers it.
+    /// The link ID that the receiver of a request uses to reply.
     pub(crate) fn link_id(packet: &Packet) -> LinkId {
         Network::id(packet.link, packet.connection)
     }
@@ -326,7 +328,7 @@ impl Network {
         (link.owner(nodes).worker + connection as usize) % WORKERS
     }
 
-    /// Whether nothing gets from `from` to `to`.
+    /// Whether the direction from `from` to `to` is blocked.
     pub(crate) fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.blocks[from * self.nodes + to] > 0
     }
@@ -336,12 +338,12 @@ impl Network {
         self.is_blocked(from, to) || self.links[packet.link.0 as usize].is_frozen
     }
 
-    /// Nothing moves on `link` any more, as long as it is this connection.
+    /// Stalls the current connection of `link`.
     pub(crate) fn freeze(&mut self, link: LinkIndex) {
         self.links[link.0 as usize].is_frozen = true;
     }
 
-    /// `link` moves again. What has waited goes out.
+    /// Resumes `link` and sends its queued packets.
     pub(crate) fn thaw(&mut self, queue: &mut Queue<Event>, random: &mut Random, link: LinkIndex) {
         let link = &mut self.links[link.0 as usize];
         link.is_frozen = false;
@@ -349,19 +351,19 @@ impl Network {
         self.release(queue, random, waiting);
     }
 
-    /// Every link moves again.
+    /// Resumes all frozen links.
     pub(crate) fn thaw_all(&mut self, queue: &mut Queue<Event>, random: &mut Random) {
         for link in (0..self.links.len()).filter(|&link| self.links[link].is_frozen).collect::<Vec<_>>() {
             self.thaw(queue, random, LinkIndex(link as u32));
         }
     }
 
-    /// Blocks the direction from `from` to `to`. Blocks add up.
+    /// Blocks the direction from `from` to `to`. Blocks are counted, so they can overlap.
     pub(crate) fn block(&mut self, from: usize, to: usize) {
         self.blocks[from * self.nodes + to] += 1;
     }
 
-    /// Takes one block away. What has waited goes out.
+    /// Removes one block. Sends the queued packets if it was the last.
     pub(crate) fn unblock(&mut self, queue: &mut Queue<Event>, random: &mut Random, from: usize, to: usize) {
         let blocks = &mut self.blocks[from * self.nodes + to];
         *blocks = blocks.saturating_sub(1);
@@ -379,7 +381,7 @@ impl Network {
         }
     }
 
-    /// What has waited on each of these ways goes out, as soon as TCP tries again.
+    /// Sends the queued packets of both directions at the next TCP retransmission.
     fn release(&mut self, queue: &mut Queue<Event>, random: &mut Random, waiting: [VecDeque<Packet>; 2]) {
         for packets in waiting {
             let delay = RETRANSMIT + random.below(4 * RETRANSMIT);
@@ -394,13 +396,13 @@ impl Network {
         self.slowness[from * self.nodes + to] = times;
     }
 
-    /// The connection of a link that has not carried what was sent on it: it is to be given up.
+    /// Whether `connection` has undelivered packets, so that its owner should close it.
     pub(crate) fn is_stalled(&self, link: LinkIndex, connection: u32) -> bool {
         let link = &self.links[link.0 as usize];
         link.connection == connection && !(link.there.stalled.is_empty() && link.back.stalled.is_empty())
     }
 
-    /// Opens a link that is down. `false` if it is open already, or nobody can be reached.
+    /// Opens a link. Returns `false` if it is already open or the peer is unreachable.
     pub(crate) fn connect(&mut self, link: LinkIndex) -> bool {
         let (owner, peer) = (link.owner(self.nodes).node, link.peer(self.nodes));
         if self.is_blocked(owner, peer) || self.is_blocked(peer, owner) || self.is_open(link) {
@@ -429,7 +431,8 @@ impl Network {
             .all(|worker| self.is_open(LinkIndex::of(WorkerAt { node: owner, worker }, peer, self.nodes)))
     }
 
-    /// Closes a link, if it still is the connection meant. What is under way on it is lost; its owner dials anew.
+    /// Closes a link if its connection is still `connection`. Messages in flight are lost, and the owner
+    /// reconnects.
     pub(crate) fn disconnect(
         &mut self,
         queue: &mut Queue<Event>,
@@ -445,7 +448,7 @@ impl Network {
         true
     }
 
-    /// Dials again a little later.
+    /// Schedules another connection attempt.
     pub(crate) fn redial(&self, queue: &mut Queue<Event>, random: &mut Random, link: LinkIndex) {
         queue.after(random.within(REDIAL), Event::Dial { link });
     }
@@ -459,7 +462,8 @@ impl Network {
         links.filter_map(|link| Some((link, self.connection(link)?))).collect()
     }
 
-    /// Node `node` has stopped: its own links are gone at once; the owners of links to it learn that within `notice`.
+    /// Handles a stop of `node`. Its own links close immediately, and the owners of links to it detect the
+    /// failure within `notice`.
     pub(crate) fn node_stopped(
         &mut self,
         queue: &mut Queue<Event>,

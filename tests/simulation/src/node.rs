@@ -1,5 +1,5 @@
-//! A simulated machine, and the process that may run on it: the production store, clock and coordinators, and what
-//! the server's shell would do around them.
+//! A simulated machine and its process: the production store, clock and coordinators, plus a simulated
+//! version of the server's shell.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,36 +39,36 @@ use crate::time::TimeCheck;
 /// How often a node syncs under `everysec`.
 pub(crate) const SYNC_EVERY: Micros = SECOND;
 
-/// How often it has started.
+/// The key of the metadata record that counts the node's starts.
 pub(crate) const META_INCARNATION: &str = "incarnation";
-/// Some sets and queues are large to coordinators.
+/// A low threshold, so that coordinators treat some sets and queues as large.
 const LARGE_BYTES: usize = 1_000;
-/// How often it drops superseded rows.
+/// How often a node compacts superseded rows.
 const COMPACT_EVERY: Range<Micros> = 20 * SECOND..90 * SECOND;
 
-/// A machine: it has a disk and a clock, and runs a process or not.
+/// A machine with a disk, a clock and possibly a running process.
 pub(crate) struct Node {
     pub(crate) index: usize,
     pub(crate) disk: MemoryDisk,
     pub(crate) clock: WallClock,
     pub(crate) options: StoreOptions,
-    /// How often it has started or stopped.
+    /// The number of starts and stops so far.
     pub(crate) boot: u32,
     /// Its latest incarnation, as the other nodes know it from the topology document.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
     pub(crate) is_paused: bool,
-    /// Somebody has seen that its store accepts nothing any more.
+    /// Whether the world has detected that the store is poisoned.
     pub(crate) is_noticed: bool,
-    /// What happened to it while it was paused.
+    /// The events that arrived while the node was paused.
     pub(crate) backlog: Vec<Event>,
-    /// How many times slower its disk is.
+    /// The latency multiplier of the disk.
     pub(crate) disk_slowness: u64,
-    /// The latest time it has gone by, in Unix milliseconds.
+    /// The highest time that the node has used, in Unix milliseconds.
     pub(crate) latest_ms: u64,
 }
 
-/// What a process knows: gone when it stops.
+/// The volatile state of a process, which is lost when it stops.
 pub(crate) struct Process {
     /// The actor of the cells that it writes.
     pub(crate) actor: u64,
@@ -78,11 +78,11 @@ pub(crate) struct Process {
     pub(crate) locks: Locks,
     pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) copies: Copies,
-    /// Under a mutation: the hashes of keys that were repaired here.
+    /// Planted bug: the hashes of keys that were repaired on this node.
     pub(crate) repaired: BTreeSet<u64>,
     pub(crate) distortion: Distortion,
     pub(crate) control: Plane,
-    /// The document as it knows it.
+    /// The process's copy of the topology document.
     pub(crate) topology: Topology,
     pub(crate) rings: Rings,
     pub(crate) workers: Vec<Worker>,
@@ -90,13 +90,13 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Under which name it pushes into lists now.
+    /// The current writer ID for list pushes.
     pub(crate) fn pusher(&self) -> u64 {
         self.pusher.load(Ordering::Relaxed)
     }
 }
 
-/// A worker: a coordinator and the rows of its turn.
+/// A worker: a coordinator and the batch of its current event-loop iteration.
 pub(crate) struct Worker {
     pub(crate) core: Coordinator,
     pub(crate) pending: Pending,
@@ -118,7 +118,7 @@ impl Locks {
         }
     }
 
-    /// Gives a lock back, to the one that is returned if somebody waits.
+    /// Releases a lock. Returns the waiter that now holds it, if any.
     pub(crate) fn unlock(&mut self, key_hash: u64) -> Option<(usize, OpId)> {
         let next = self.0.get_mut(&key_hash).expect("only a held lock is given back").pass_on();
         if next.is_none() {
@@ -132,7 +132,7 @@ impl Locks {
     }
 }
 
-/// The id of node `index`: scattered, as random ids are, so that the ring is.
+/// The ID of node `index`. It is hashed like a random ID, so that tokens spread over the ring.
 pub(crate) fn node_id(index: usize) -> NodeId {
     NodeId(crate::random::mix(index as u64 + 1) | 1)
 }
@@ -155,12 +155,12 @@ impl Node {
         }
     }
 
-    /// Whether it answers.
+    /// Whether the process is up and not paused.
     pub(crate) fn is_running(&self) -> bool {
         self.process.is_some() && !self.is_paused
     }
 
-    /// Starts the process. `false` if the disk does not allow it.
+    /// Starts the process. Returns `false` if a disk failure prevents it.
     pub(crate) fn start(&mut self, env: &mut Env) -> bool {
         let Ok(store) = Store::open_memory(&self.disk, &self.options).map(Arc::new) else { return false };
         let Some((incarnation, own_count)) = next_incarnation(&store, self.incarnation) else { return false };
@@ -174,7 +174,7 @@ impl Node {
         hlc.set_settled(false);
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
-        // The server draws it at random.
+        // The real server picks a random actor ID.
         let start = if env.mutation == Some(Mutation::ActorReused) { own_count } else { incarnation };
         let actor = (murmur3_128(&[id.0.to_be_bytes(), start.to_be_bytes()].concat()) >> 64) as u64;
         if env.mutation == Some(Mutation::HintLostInCrash) {
@@ -220,7 +220,7 @@ impl Node {
         });
         env.incarnations[self.index] = incarnation;
         if self.refuses(env, self.index) {
-            // It was stopped when it had learned that its data has lapsed, and had not done what follows.
+            // The node stopped after it learned of its expiry, but before it rejoined empty.
             env.queue.after(0, Event::Fault(FaultEvent::Rejoin(self.index)));
         }
         self.step(env, 0, |core, _, now| core.recover_transactions(now));
@@ -258,7 +258,8 @@ impl Node {
         env.queue.after(delay, event);
     }
 
-    /// The process is gone; the disk stays as the system has it. Gives what had been waiting for a paused one.
+    /// Stops the process, keeping all data written to the OS. Returns the events that were queued while it
+    /// was paused.
     pub(crate) fn stop(&mut self) -> Vec<Event> {
         self.boot += 1;
         self.process = None;
@@ -266,13 +267,13 @@ impl Node {
         std::mem::take(&mut self.backlog)
     }
 
-    /// The machine, which is off, gets a disk with nothing on it.
+    /// Replaces the disk of the stopped machine with an empty one.
     pub(crate) fn lose_disk(&mut self, is_cold: bool) {
         self.disk = MemoryDisk::new();
         self.disk.set_cold(is_cold);
     }
 
-    /// The monotonic clock, and the time that the node goes by.
+    /// The monotonic clock, and the wall time that the node uses.
     pub(crate) fn now(&mut self, now: Micros) -> Now {
         let mono = MonoMicros(now);
         let wall = self.process.as_ref().map(|process| process.hlc.at(mono).wall);
@@ -281,7 +282,7 @@ impl Node {
         Now { mono, wall }
     }
 
-    /// Calls a coordinator. `None` if no process runs.
+    /// Runs `call` on a worker's coordinator. Returns `None` if no process is running.
     pub(crate) fn step<R>(
         &mut self,
         env: &mut Env,
@@ -322,7 +323,7 @@ impl Node {
         Some(result)
     }
 
-    /// A message has arrived. `false`: the link is to be closed.
+    /// Handles an incoming message. Returns `false` if the link must be closed.
     pub(crate) fn receive(&mut self, env: &mut Env, packet: &Packet) -> bool {
         let nodes = env.network.nodes;
         let wall = self.now(env.queue.now()).wall;
@@ -407,7 +408,8 @@ impl Node {
         self.step(env, worker, |core, shell, now| core.receive(shell, now, node_id(from), link, message));
     }
 
-    /// Under a mutation: a transaction as if it had read what this node holds, of all keys or of those with counter cells.
+    /// Planted bug: rewrites a transaction as if it had read this node's records, for all keys or only for
+    /// those with counter cells.
     fn as_seen(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
         let mut intent = Intent::decode(bytes).expect("what is sent can be read");
         for part in &mut intent.parts {
@@ -419,12 +421,12 @@ impl Node {
         intent.encode()
     }
 
-    /// Whether its store accepts nothing any more.
+    /// Whether the store has failed and rejects all writes.
     pub(crate) fn is_poisoned(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.store.poisoned().is_some())
     }
 
-    /// What its disk holds of `key`, whether a process runs or not.
+    /// The record of `key` on this node's disk, whether or not a process is running.
     pub(crate) fn holds(&self, key: KeyRef<'_>) -> Record {
         match &self.process {
             Some(process) => process.store.read(key).unwrap_or_default(),
@@ -432,7 +434,7 @@ impl Node {
         }
     }
 
-    /// Looks at the store, which is opened for it if no process runs.
+    /// Runs `look` on the store, opening it temporarily if no process is running.
     pub(crate) fn with_store<R>(&self, look: impl FnOnce(&Store) -> R) -> R {
         match &self.process {
             Some(process) => look(&process.store),
@@ -444,7 +446,7 @@ impl Node {
     }
 }
 
-/// Under a mutation: removes all hints of a store, as if they had been kept in memory only.
+/// Planted bug: removes all hints from a store, as if they had been kept only in memory.
 fn lose_hints(store: &Store) {
     for stats in store.hint_stats() {
         let hints = store.hints_page(stats.target, None, usize::MAX).unwrap_or_default();
@@ -452,8 +454,9 @@ fn lose_hints(store: &Store) {
     }
 }
 
-/// Counts the starts of a node, durably, as the server does: from what the store knows, or if that is less, from
-/// `known`, which the other nodes tell a node that has lost its disk. Also what the store alone makes of it.
+/// Increments and persists the node's incarnation, as the server does. Starts from the stored value or from
+/// `known`, whichever is greater; peers report `known` to a node that has lost its disk. Also returns the
+/// incarnation that the stored value alone would give.
 fn next_incarnation(store: &Store, known: u64) -> Option<(u64, u64)> {
     let last = store
         .meta_get(META_INCARNATION)

@@ -1,8 +1,8 @@
-//! What a seed stands for: how large the cluster is, how good its network and disks are, what its clients do and what
-//! will go wrong.
+//! Derives a run's parameters from its seed: cluster size, network and disk quality, client workload, and
+//! faults.
 //!
-//! Every seed draws its own subset of everything ("swarm testing", Groce et al. 2012): a run in which all faults happen
-//! all the time hides what only a quiet minute between two faults brings to light.
+//! Every seed enables its own subset of features (swarm testing; Groce et al., 2012). A run in which all
+//! faults occur constantly hides the bugs that need a quiet minute between two faults.
 
 use gyre_cluster::level::Quorums;
 use gyre_storage::{FsyncPolicy, StoreOptions};
@@ -16,106 +16,109 @@ use crate::random::{Random, mix};
 use crate::split::{SPLIT_AT, SPLIT_FOR};
 use crate::transactions::Terms;
 
-/// What the caller of a run has decided; the seed decides the rest.
+/// The parameters that the caller fixes. The seed determines the rest.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Options {
-    /// How many nodes, 1 to 1,000.
+    /// The number of nodes, from 1 to 1,000.
     pub nodes: Option<usize>,
-    /// How long clients work, in simulated hours.
+    /// The duration of the workload, in simulated hours.
     pub hours: Option<f64>,
-    /// A deliberate bug.
+    /// The planted bug to enable.
     pub mutation: Option<Mutation>,
-    /// Whether deletions are purged: a run of some hours, or of those given, with nodes that are away for long.
+    /// Whether to test tombstone GC: a run of several hours (or `hours`) with long node outages.
     pub is_purging: bool,
     /// Whether the ring changes.
     pub is_changing: bool,
-    /// Whether clients keep copies of what they read.
+    /// Whether clients use client-side caching.
     pub is_tracking: bool,
-    /// Whether clients run transactions, and nothing else.
+    /// Whether clients run only the transaction workload.
     pub is_transacting: bool,
 }
 
-/// Everything that is decided before a world begins.
+/// All parameters of a run, fixed before it starts.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) nodes: usize,
-    /// How many of them own the ring at first.
+    /// The number of nodes that initially own the ring.
     pub(crate) owners: usize,
-    /// Whether it changes.
+    /// Whether the ring changes.
     pub(crate) is_changing: bool,
-    /// Whether clients keep copies of what they read.
+    /// Whether clients use client-side caching.
     pub(crate) is_tracking: bool,
-    /// Whether they run transactions, and on which terms.
+    /// The transaction settings, if clients run transactions.
     pub(crate) transactions: Option<Terms>,
     pub(crate) replication: usize,
-    /// How long clients work.
+    /// The duration of the workload.
     pub(crate) duration: Micros,
     pub(crate) mutation: Option<Mutation>,
     pub(crate) weather: Weather,
     pub(crate) slow_commits_per_mille: u64,
-    /// Whether idle workers look after their links. In long runs and large clusters little else would happen.
+    /// Whether idle workers check their links. In long runs and large clusters, these checks would dominate
+    /// the events.
     pub(crate) has_idle_ticks: bool,
     /// How often nodes sweep expired rows.
     pub(crate) sweep_interval: Micros,
-    /// How often nodes compare what they hold; `None` is not at all, until faults are over.
+    /// The anti-entropy interval. `None` disables anti-entropy until the faults have ended.
     pub(crate) compare_interval: Option<Micros>,
-    /// How old a deletion must be before its record may go; `None`: nothing is purged.
+    /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
-    /// How long between two flushes, if there are any.
+    /// The time between two flushes, or `None` for no flushes.
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
-    /// For how long a node now and then is away, if so.
+    /// The possible durations of long node outages. Empty if there are none.
     pub(crate) away: Vec<Micros>,
-    /// Whether replicas must become equal by comparing alone, before anybody reads; else reads must make them so.
+    /// Whether anti-entropy alone must make the replicas converge, before any read. Otherwise read repair
+    /// must.
     pub(crate) ends_by_comparing: bool,
-    /// Bytes that the hints of a node may take, if not as many as usual: then much is left for comparing to find.
+    /// A reduced limit on a node's hint bytes, which leaves more divergence for anti-entropy to find.
     pub(crate) hint_bytes_max: Option<u64>,
     pub(crate) fsync: FsyncPolicy,
     pub(crate) row_cache_bytes: usize,
     /// Whether reads that miss the row cache must touch the disk.
     pub(crate) is_cold: bool,
-    /// How far wall clocks are off, in microseconds at most.
+    /// The maximum wall clock skew, in microseconds.
     pub(crate) skew: Micros,
     pub(crate) keys: Vec<Key>,
     pub(crate) clients: usize,
-    /// How long a client thinks at most.
+    /// A client's maximum think time.
     pub(crate) think: Micros,
-    /// How long a client waits for an answer.
+    /// A client's reply timeout.
     pub(crate) patience: Micros,
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
-    /// When the cluster falls into two halves, and for how long.
+    /// The start time and duration of a partition into two halves.
     pub(crate) split: Option<(Micros, Micros)>,
-    /// How many operations in a thousand are sloppy.
+    /// The number of operations per thousand that use sloppy quorums.
     pub(crate) sloppy_per_mille: u64,
-    /// How many steps in a thousand go to the first key of their kind.
+    /// The number of steps per thousand that go to the first key of their kind, the hot key.
     pub(crate) hot_per_mille: u64,
     pub(crate) faults: Vec<FaultKind>,
-    /// How long between two faults, at least and at most.
+    /// The range of times between two faults.
     pub(crate) fault_gap: std::ops::Range<Micros>,
-    /// How long a fault lasts.
+    /// The range of fault durations.
     pub(crate) fault_length: std::ops::Range<Micros>,
 }
 
-/// Nodes that a seed chooses from; small clusters are met more often, since every node is a replica of every key there.
+/// The cluster sizes that a seed chooses from. Small clusters are more likely, because every node is a
+/// replica of every key in them.
 const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
 /// A collection with more elements, deleted ones included, is large.
 const LARGE_ELEMENTS: usize = 3;
 
-/// In larger clusters idle workers do not look after their links.
+/// In larger clusters, idle workers do not check their links.
 const IDLE_TICKS_NODES_MAX: usize = 6;
 
-/// A run of days has at least so many nodes: with fewer the first outage stops everything, and nothing is tried for its
-/// length. And nodes compare what they hold all the while, as real ones do.
+/// The minimum cluster size for a multi-day run. With fewer nodes, the first outage stops all operations, and
+/// nothing is tested while it lasts. Such runs also keep anti-entropy enabled throughout, as in production.
 const DAYS_NODES_MIN: usize = 3;
-/// No fault lasts longer, however long the run: an hour longer than hints are kept for a node. If faults grew with the run,
-/// several would overlap at any time, and it would show little but refusals.
+/// The maximum fault duration in a run of any length: one hour more than the hint window. If faults grew with
+/// the run, several would always overlap, and most operations would just be rejected.
 const LONGEST_FAULT: Micros = 4 * HOUR;
 
-/// Keys of a plan that leaves most of them alone.
+/// The number of keys in a sparse plan, which rarely touches most of them.
 const SPARSE_KEYS: usize = 120;
-/// What goes wrong in it: nothing that excuses the loss of a hint.
+/// The faults of a sparse plan: none that excuses a lost hint.
 const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::Partitions,
     FaultKind::BrokenPairs,
@@ -124,7 +127,7 @@ const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::RestartStorms,
     FaultKind::Pauses,
 ];
-/// What goes wrong while the ring changes.
+/// The faults injected during ring transitions.
 const CHANGING_FAULTS: [FaultKind; 12] = [
     FaultKind::Partitions,
     FaultKind::OneWayPartitions,
@@ -139,18 +142,18 @@ const CHANGING_FAULTS: [FaultKind; 12] = [
     FaultKind::ClockDrifts,
     FaultKind::SlowDisks,
 ];
-/// Keys of a plan in which deletions become old: so many that most stay deleted for that long.
+/// The number of keys in a tombstone GC plan: enough that most stay deleted for the whole grace period.
 const PURGING_KEYS: usize = 960;
-/// The database that is flushed now and then, where one is.
+/// The database that is flushed periodically, in plans with flushes.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
-/// Keys of clients that keep copies.
+/// The number of keys in a client-side caching plan.
 const TRACKED_KEYS: usize = 12;
-/// Keys of a cluster that is split.
+/// The number of keys in the `--split` scenario.
 const SPLIT_KEYS: usize = 300;
-/// Keys of a cluster in which nodes freeze, and for how long clients work there.
+/// The number of keys and the workload duration in the `--freeze` scenario.
 const FREEZING_KEYS: usize = 60;
 const FREEZING_FOR: Micros = 120 * SECOND;
-/// The same of a cluster whose nodes crash.
+/// The number of keys and the workload duration in the `--crash` scenario.
 const CRASHING_KEYS: usize = 120;
 const CRASHING_FOR: Micros = 120 * SECOND;
 
@@ -188,7 +191,7 @@ impl Plan {
         let flush_gap = flush_gap(seed, duration, options);
         let has_flushes = flush_gap.is_some();
         let in_database = |key: Key| match key.kind {
-            // To these a flush is no more than a deletion.
+            // For these key kinds, a flush is equivalent to a deletion.
             Kind::Register | Kind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
             _ => key,
         };
@@ -205,7 +208,7 @@ impl Plan {
             weather: weather(&mut random, is_calm || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
             has_idle_ticks: !is_long && nodes <= IDLE_TICKS_NODES_MAX,
-            // A stream of its own, so that a seed stays what it was.
+            // A separate random stream, so that existing seeds keep their other parameters.
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),
             compare_interval,
             grace: None,
@@ -237,7 +240,8 @@ impl Plan {
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
-                // If most clocks jump, nodes refuse each other for up to an hour: a short run would show nothing else.
+                // If most clocks jump, nodes reject each other for up to an hour, and a short run would test
+                // nothing else.
                 (false, false) => {
                     let most = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
                     faults(&mut random, &most.collect::<Vec<FaultKind>>())
@@ -248,8 +252,8 @@ impl Plan {
         }
     }
 
-    /// The plan of a run in which the records of deletions go: many keys that are seldom touched, and nodes that are away
-    /// for 2 h, 4 h, 80 h and 200 h where the grace period is 72 h. Unless it is to last for days, all of that is 120 times shorter.
+    /// The plan of a tombstone GC run: many rarely used keys, and node outages of 2 h, 4 h, 80 h and 200 h
+    /// with a grace period of 72 h. Unless the run lasts for days, all these times are 120 times shorter.
     pub(crate) fn purging(seed: u64, options: Options) -> Plan {
         let mut random = Random::new(mix(seed ^ 0x7075_7267));
         let is_real = options.hours.is_some_and(|hours| hours >= 100.0);
@@ -280,7 +284,8 @@ impl Plan {
         }
     }
 
-    /// The plan of a run in which the ring changes. What a machine may lose is judged by the ring, so none loses anything.
+    /// The plan of a run with ring transitions. No machine loses data, because the data loss checks assume a
+    /// fixed ring.
     pub(crate) fn changing(seed: u64, options: Options) -> Plan {
         let mut random = Random::new(mix(seed ^ 0x7269_6e67));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
@@ -302,7 +307,7 @@ impl Plan {
         }
     }
 
-    /// The plan of a run in which clients keep copies of what they read, mostly of few keys.
+    /// The plan of a run with client-side caching, on few keys.
     pub(crate) fn tracking(seed: u64, options: Options) -> Plan {
         let plan = Plan::new(seed, options);
         let kinds = [Kind::Register, Kind::String, Kind::Register, Kind::Counter];
@@ -334,7 +339,8 @@ impl Plan {
             ..plan
         };
         match random.below(100) {
-            // One node at a time is killed or frozen, on a good network. A node has settled before the next one fails.
+            // One node at a time is killed or frozen, on a good network. Each node recovers before the next
+            // one fails.
             0..30 => Plan {
                 transactions: terms(random.pick(&[Quorums::Strict, Quorums::Sloppy]), true),
                 faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
@@ -394,12 +400,12 @@ impl Plan {
         }
     }
 
-    /// The plan of [`crate::grow`]: of `nodes` nodes a sixth own nothing yet.
+    /// The plan of [`crate::grow`]: `nodes` nodes, a sixth of which are not yet ring owners.
     pub(crate) fn growing(seed: u64, nodes: usize) -> Plan {
         Plan {
             owners: nodes - nodes / 6,
             is_changing: true,
-            // Clients work until the ring has changed.
+            // Clients run until the ring transition has completed.
             duration: 0,
             split: None,
             sloppy_per_mille: 500,
@@ -410,7 +416,7 @@ impl Plan {
         }
     }
 
-    /// The plan of [`crate::freeze`]: `nodes` nodes, mostly counters and what else reads before it writes.
+    /// The plan of [`crate::freeze`]: `nodes` nodes, with mostly counters and other read-modify-writes.
     pub(crate) fn freezing(seed: u64, nodes: usize) -> Plan {
         let kinds = [Kind::Register, Kind::Counter, Kind::Counter, Kind::Log, Kind::Lock, Kind::Siblings];
         Plan {
@@ -422,8 +428,8 @@ impl Plan {
         }
     }
 
-    /// The plan of [`crate::crash`]: `nodes` nodes, strings and counters. The network loses nothing, and no commit is
-    /// slow: what two nodes have acknowledged the third has before anybody can kill both.
+    /// The plan of [`crate::crash`]: `nodes` nodes, with strings and counters. There is no packet loss and no
+    /// slow commit, so the third replica has a write before both nodes that acknowledged it can be killed.
     pub(crate) fn crashing(seed: u64, nodes: usize) -> Plan {
         let kinds = [Kind::Register, Kind::Register, Kind::Register, Kind::Counter, Kind::Log];
         let plan = Plan::fair(seed, nodes, &kinds, CRASHING_KEYS);
@@ -438,13 +444,14 @@ impl Plan {
         }
     }
 
-    /// `nodes` nodes on a good network, keys of `kinds` in turn, everything at SLOPPY QUORUM, and nothing that goes wrong.
+    /// A fault-free plan: `nodes` nodes on a good network, keys that cycle through `kinds`, and all
+    /// operations at SLOPPY QUORUM.
     fn fair(seed: u64, nodes: usize, kinds: &[Kind], keys: usize) -> Plan {
         let plan = Plan::new(seed, Options { nodes: Some(nodes), ..Options::default() });
         let keys = (0..keys).map(|index| Key::new(index, kinds[index % kinds.len()]));
         Plan {
             replication: 3,
-            // What hints do is shown, and they are to do it alone.
+            // These scenarios test hinted handoff, so it must work without anti-entropy.
             compare_interval: None,
             flush_gap: None,
             ends_by_comparing: false,
@@ -460,7 +467,7 @@ impl Plan {
         }
     }
 
-    /// Whether nothing goes wrong beyond a slow and lossy network.
+    /// Whether the plan has no faults other than a slow and lossy network.
     pub(crate) fn is_calm(&self) -> bool {
         self.faults.is_empty() && self.split.is_none()
     }
@@ -470,12 +477,12 @@ impl Plan {
         self.are_most_clocks_right() && !self.faults.contains(&FaultKind::ClockJumps)
     }
 
-    /// Whether most wall clocks do.
+    /// Whether most wall clocks stay within the allowed drift.
     pub(crate) fn are_most_clocks_right(&self) -> bool {
         !self.faults.contains(&FaultKind::ClockStorms)
     }
 
-    /// How the nodes open their stores.
+    /// The options with which nodes open their stores.
     pub(crate) fn store_options(&self) -> StoreOptions {
         let usual = StoreOptions::new("");
         StoreOptions {
@@ -488,7 +495,8 @@ impl Plan {
     }
 }
 
-/// A stream of its own, and none with a deliberate bug, so that a seed stays what it was.
+/// Chooses the time between flushes. Uses a separate random stream, and disables flushes under a planted bug,
+/// so that existing seeds keep their behavior.
 fn flush_gap(seed: u64, duration: Micros, options: Options) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let is_flushing = options.mutation.is_none() && random.chance(250);
@@ -508,7 +516,7 @@ fn fair_weather() -> Weather {
     }
 }
 
-/// With `is_kind` no message is refused for want of room.
+/// Chooses the network conditions. With `is_kind`, no message is rejected because of a full queue.
 fn weather(random: &mut Random, is_kind: bool) -> Weather {
     let (latency, jitter) = random.pick(&[(50, 200), (100, 2 * MS), (5 * MS, 5 * MS), (20 * MS, 60 * MS)]);
     Weather {
@@ -522,7 +530,7 @@ fn weather(random: &mut Random, is_kind: bool) -> Weather {
     }
 }
 
-/// A few keys of every kind: few, so that operations meet on them.
+/// A few keys of every kind, so that operations contend on them.
 fn keys(random: &mut Random) -> Vec<Key> {
     let kinds = Kind::ALL.into_iter().flat_map(|kind| {
         let count = random.within(1..5) as usize;
@@ -532,12 +540,12 @@ fn keys(random: &mut Random) -> Vec<Key> {
     kinds.into_iter().enumerate().map(|(index, kind)| Key::new(index, kind)).collect()
 }
 
-/// Many keys, so that most are not written again once the faults are over: what became of them then is up to hints.
+/// Many keys, so that most are not written again after the faults end and their convergence depends on hints.
 fn sparse_keys() -> Vec<Key> {
     (0..SPARSE_KEYS).map(|index| Key::new(index, Kind::Register)).collect()
 }
 
-/// A subset of `kinds`, not empty.
+/// A nonempty random subset of `kinds`.
 fn faults(random: &mut Random, kinds: &[FaultKind]) -> Vec<FaultKind> {
     let share = random.pick(&[150, 300, 600]);
     let mut faults = kinds.to_vec();

@@ -1,11 +1,11 @@
-//! Virtual time: a queue of what happens when, and a hash over everything that has happened.
+//! Virtual time: the event queue, and a hash of the event trace.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use crate::random::mix;
 
-/// Microseconds since the world began.
+/// Microseconds since the start of the simulation.
 pub(crate) type Micros = u64;
 
 /// One millisecond.
@@ -14,7 +14,7 @@ pub(crate) const SECOND: Micros = 1_000 * MS;
 pub(crate) const MINUTE: Micros = 60 * SECOND;
 pub(crate) const HOUR: Micros = 60 * MINUTE;
 
-/// Events in order of time; those of one moment in the order in which they were scheduled.
+/// Events ordered by time. Simultaneous events keep their scheduling order.
 pub(crate) struct Queue<E> {
     now: Micros,
     sequence: u64,
@@ -34,23 +34,23 @@ impl<E> Queue<E> {
         Queue { now: 0, sequence: 0, heap: BinaryHeap::new(), hash: 0 }
     }
 
-    /// The time of the event that was taken last.
+    /// The current virtual time: that of the last dequeued event.
     pub(crate) fn now(&self) -> Micros {
         self.now
     }
 
-    /// Lets `event` happen `delay` from now.
+    /// Schedules `event` after `delay`.
     pub(crate) fn after(&mut self, delay: Micros, event: E) {
         self.at(self.now.saturating_add(delay), event);
     }
 
-    /// Lets `event` happen at `at`, or now if that has passed.
+    /// Schedules `event` at `at`, or now if that time has passed.
     pub(crate) fn at(&mut self, at: Micros, event: E) {
         self.sequence += 1;
         self.heap.push(Scheduled { at: at.max(self.now), sequence: self.sequence, event: Box::new(event) });
     }
 
-    /// The next event, unless it comes after `end`: then time goes on to `end`.
+    /// Dequeues the next event. If there is none up to `end`, advances the time to `end` and returns `None`.
     pub(crate) fn next_until(&mut self, end: Micros) -> Option<E> {
         if self.heap.peek().is_none_or(|next| next.at > end) {
             self.now = self.now.max(end);
@@ -63,12 +63,12 @@ impl<E> Queue<E> {
         Some(*event)
     }
 
-    /// Adds `word` to the hash of what has happened.
+    /// Adds `word` to the trace hash.
     pub(crate) fn fold(&mut self, word: u64) {
         self.hash = mix(self.hash.rotate_left(7) ^ word);
     }
 
-    /// Adds `bytes` to the hash of what has happened.
+    /// Adds `bytes` to the trace hash.
     pub(crate) fn fold_bytes(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
@@ -78,7 +78,7 @@ impl<E> Queue<E> {
         self.fold(bytes.len() as u64);
     }
 
-    /// The hash of everything that has happened: two runs of one seed have the same.
+    /// The hash of the event trace, which is equal for two runs of the same seed.
     pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
@@ -99,7 +99,7 @@ impl<E> PartialOrd for Scheduled<E> {
 }
 
 impl<E> Ord for Scheduled<E> {
-    /// The earlier is the greater, since the heap gives the greatest first.
+    /// Earlier events compare greater, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.sequence).cmp(&(self.at, self.sequence))
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// The only source of chance in a simulated world.
+/// The only source of randomness in a simulated world.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(fastrand::Rng);
 
@@ -15,17 +15,17 @@ impl Random {
         self.0.u64(..)
     }
 
-    /// A number below `bound`; 0 if that is 0.
+    /// A number below `bound`, or 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0.u64(..bound.max(1))
     }
 
-    /// A number in `range`, its start if it is empty.
+    /// A number in `range`, or its start if it is empty.
     pub(crate) fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.below(range.end.saturating_sub(range.start))
     }
 
-    /// A number in `range`, whose logarithm is spread evenly: as many around 10 as around 1,000.
+    /// A log-uniform number in `range`: values around 10 are as likely as values around 1,000.
     pub(crate) fn skewed(&mut self, range: Range<u64>) -> u64 {
         let doublings = u64::from((range.end / range.start.max(1)).max(1).ilog2()) + 1;
         let low = range.start.max(1) << self.below(doublings);
@@ -37,18 +37,18 @@ impl Random {
         self.below(length as u64) as usize
     }
 
-    /// One of `choices`, which are not empty.
+    /// A random item of `choices`, which must not be empty.
     pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }
 
-    /// Whether something happens that does `per_mille` times in a thousand.
+    /// Returns `true` with probability `per_mille` / 1,000.
     pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1_000) < per_mille
     }
 }
 
-/// Scatters the bits of `z`.
+/// Hashes `z`.
 pub(crate) fn mix(z: u64) -> u64 {
     fastrand::Rng::with_seed(z).u64(..)
 }

@@ -1,4 +1,4 @@
-//! Why operations were refused with nothing sent.
+//! Statistics on operations that were rejected before anything was sent.
 
 use std::fmt;
 
@@ -7,25 +7,26 @@ use gyre_cluster::level::Quorums;
 use crate::history::{End, Operation};
 use crate::node::Node;
 
-/// How many operations were refused, by why. Clients go to nodes that they do not know to be down, as often as to others.
+/// Counts of rejected operations, by cause. Clients choose nodes uniformly, including nodes that they do not
+/// know to be down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// No process ran on their node: nobody took the connection.
+    /// The node had no running process, so the connection was refused.
     pub stopped: u64,
-    /// Their node had started and not compared its clock with others' yet.
+    /// The node had just started, and had not yet compared its clock with its peers'.
     pub settling: u64,
-    /// The store of their node had failed.
+    /// The node's store had failed.
     pub failed: u64,
-    /// STRICT, and too few replicas were known to be alive.
+    /// Under STRICT, too few replicas were known to be alive.
     pub strict: u64,
-    /// SLOPPY, and too few nodes were; or a read-modify-write that no replica could lead.
+    /// Under SLOPPY, too few nodes were known to be alive, or a read-modify-write had no available primary.
     pub sloppy: u64,
-    /// Their node had too much to do.
+    /// The node was overloaded.
     pub overloaded: u64,
 }
 
 impl Refusals {
-    /// Counts `operation`, which was refused by `node`.
+    /// Counts `operation`, which `node` rejected.
     pub(crate) fn count(&mut self, operation: &Operation, node: &Node) {
         let counter = match (&node.process, operation.levels.quorums) {
             _ if operation.end == End::Overloaded => &mut self.overloaded,
@@ -38,7 +39,7 @@ impl Refusals {
         *counter += 1;
     }
 
-    /// Adds those of another run.
+    /// Adds the counts of another run.
     pub(crate) fn add(&mut self, other: &Refusals) {
         self.stopped += other.stopped;
         self.settling += other.settling;

@@ -1,4 +1,4 @@
-//! What a run comes to, for people.
+//! The human-readable statistics of a run.
 
 use std::fmt;
 
@@ -10,86 +10,86 @@ use crate::queue::HOUR;
 use crate::refusals::Refusals;
 use crate::surroundings::Env;
 
-/// What happened in one run, or in several.
+/// The statistics of one run, or the sum of several.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
     pub runs: u64,
-    /// How many nodes, in sum.
+    /// The total number of nodes.
     pub nodes: u64,
-    /// The hash of everything that happened: equal for two runs of one seed.
+    /// The hash of the event trace, which is equal for two runs of the same seed.
     pub hash: u64,
     /// Simulated time, in hours.
     pub hours: f64,
     pub events: u64,
-    /// Operations that clients asked for.
+    /// Operations that clients requested.
     pub operations: u64,
-    /// Those that were done, or refused by what they read.
+    /// Operations that completed, including RMWs that had no effect because of the value they read.
     pub done: u64,
-    /// Those that were refused with nothing sent.
+    /// Operations that were rejected before anything was sent.
     pub unavailable: u64,
-    /// And why.
+    /// The rejected operations, by cause.
     pub refusals: Refusals,
-    /// Those that timed out.
+    /// Operations that timed out.
     pub timed_out: u64,
-    /// Those whose node stopped.
+    /// Operations whose node stopped.
     pub lost: u64,
-    /// Those that clients did not wait for.
+    /// Operations that their clients abandoned.
     pub given_up: u64,
-    /// Versions stamped.
+    /// Versions assigned.
     pub stamps: u64,
     /// Batches committed.
     pub commits: u64,
-    /// Faults.
+    /// Faults injected.
     pub strikes: u64,
-    /// Processes that ended without warning.
+    /// Process crashes.
     pub stops: u64,
-    /// Batches that a power failure has taken.
+    /// Batches lost in power failures.
     pub batches_lost: u64,
     /// Disks that were replaced by empty ones.
     pub disks_lost: u64,
-    /// Stores that stopped accepting writes since their disk failed.
+    /// Stores that stopped accepting writes because their disk failed.
     pub poisoned: u64,
-    /// Messages refused since their sender's clock was too far ahead.
+    /// Messages rejected because their sender's clock was too far ahead.
     pub clock_refusals: u64,
-    /// Acknowledged writes over which earlier ones won, since some clock was further ahead than is allowed.
+    /// Acknowledged writes that lost to earlier ones, because some clock was further ahead than allowed.
     pub overtaken: u64,
-    /// How often a node that had started among too few others went by a wrong clock though most were right.
+    /// How often a node that started with too few peers used a wrong time, although most clocks were correct.
     pub strays: u64,
-    /// How often a disk was full.
+    /// How often a disk became full.
     pub fillings: u64,
-    /// How often a node has taken another for dead.
+    /// How often a node marked a peer as down.
     pub suspicions: u64,
-    /// How often a worker has passed a peer over from then on, since its link stood still.
+    /// How often a worker marked a peer as unresponsive because its link had stalled.
     pub silences: u64,
-    /// Records handed over for hints.
+    /// Records sent by hinted handoff.
     pub replayed: u64,
     /// Expired rows swept.
     pub swept: u64,
     pub purged: u64,
-    /// Nodes that were away for so long that they came back empty.
+    /// Expired members that rejoined empty.
     pub lapses: u64,
-    /// Steps of changes of the ring that were decided.
+    /// Ring transition steps that were decided.
     pub ring_changes: u64,
-    /// Flushes of a database, and those that were acknowledged.
+    /// Database flushes that were started.
     pub flushes: u64,
-    /// See above.
+    /// Database flushes that were acknowledged.
     pub flushed: u64,
-    /// Transactions that were committed, refused, and in doubt; and how often one ran again.
+    /// Transactions that were committed, rejected, and in doubt.
     pub transactions: [u64; 3],
-    /// See above.
+    /// Transaction retries.
     pub transactions_repeated: u64,
-    /// Copies that clients have kept, and those that they were told are old.
+    /// Client-side cache entries created. `copies_dropped` counts those that were invalidated.
     pub copies: u64,
     pub copies_dropped: u64,
-    /// Exchanges that compared all they were to compare, and rows that they have sent.
+    /// Anti-entropy sessions that completed.
     pub exchanges: u64,
-    /// See above.
+    /// Rows that anti-entropy sessions sent.
     pub exchanged: u64,
-    /// Keys of which hints alone had to bring the newest row to every replica, and did.
+    /// Keys whose newest row hinted handoff alone had to deliver to every replica, and did.
     pub owed: u64,
-    /// Operations on strings that could have been done one after the other.
+    /// Operations on strings that passed the linearizability check.
     pub judged: u64,
-    /// How the replicas agreed after healing, before every key was read at ALL.
+    /// Replica agreement after healing, before every key was read at ALL.
     pub before_reads: Agreement,
 }
 

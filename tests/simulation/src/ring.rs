@@ -1,5 +1,6 @@
-//! The ring changes all the while: nodes join, leave, come back and change their weight, and operators take that back, while
-//! everything else goes wrong, too. In the end every node owns its part, and the usual is asserted by the ring that came of it.
+//! The `--ring` scenario: under faults, nodes keep joining, leaving, rejoining and changing weight, and
+//! operators cancel such changes. At the end, every node is an owner, and the usual invariants are checked
+//! against the final ring.
 
 use std::sync::Arc;
 
@@ -13,13 +14,13 @@ use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
-/// By then a change is through, once everything works again: fences may have to be forced at each step.
+/// The deadline for a transition after all faults have ended. Fences may have to be forced at each step.
 const CHANGED_TIME_MAX: Micros = 10 * MINUTE;
-/// How long between two orders.
+/// The time between two operator orders.
 const GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
-    /// An operator orders something, by whatever node is up, and later something else.
+    /// Submits a random topology order through a random node, and schedules the next one.
     pub(crate) fn order_something(&mut self) {
         if self.is_healing {
             return;
@@ -35,7 +36,7 @@ impl World {
         self.later(gap, FaultEvent::Order);
     }
 
-    /// Changes the document of `node`, if it runs.
+    /// Applies `change` to the topology document of `node`, if it is running.
     pub(crate) fn order(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();
@@ -43,12 +44,13 @@ impl World {
         self.nodes[node].install(&mut self.env, topology);
     }
 
-    /// All nodes are to own their part. Those that had left hear nothing any more: each is told.
+    /// Orders all nodes to become owners. The order is submitted on every node, because nodes that have left
+    /// receive no updates.
     pub(crate) fn order_all(&mut self) -> Result<(), String> {
         if !self.plan.is_changing {
             return Ok(());
         }
-        // By then all run.
+        // Wait until all nodes are running.
         self.run_until(self.env.queue.now() + 5 * SECOND)?;
         let nodes = self.plan.nodes;
         let at = Version { hlc: Hlc::from_millis(truth_ms(self.env.queue.now())), node: u64::MAX };
@@ -62,7 +64,7 @@ impl World {
         Ok(())
     }
 
-    /// All nodes do own their part. Then that is the ring by which everything is judged.
+    /// Runs until all nodes are owners, then makes the checkers use that ring.
     pub(crate) fn settle_ring(&mut self) -> Result<(), String> {
         if !self.plan.is_changing {
             return Ok(());
@@ -81,7 +83,7 @@ impl World {
         Ok(())
     }
 
-    /// What keeps the ring from being what it is to be for all nodes.
+    /// Describes why the nodes have not all reached the final ring, or returns `None` if they have.
     pub(crate) fn what_changes(&self) -> Option<String> {
         let processes = || self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?)));
         let (_, first) = processes().next()?;
@@ -100,7 +102,7 @@ impl World {
         other.map(|(index, _)| format!("node {index} goes by another plan"))
     }
 
-    /// There is a link: as in the server, the peer is told the document.
+    /// Sends the topology document to a newly connected peer, as the server does.
     pub(crate) fn tell_peer(&mut self, owner: usize, peer: usize) {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
         if self.plan.is_changing {

@@ -1,4 +1,5 @@
-//! What a coordinator finds around it: the production store, the simulated network, and a disk that takes its time.
+//! The simulated shell around a coordinator: the production store, the simulated network, and a disk with
+//! latency.
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::coordinator::{Claim, LinkId, Lock, OpId, Shell, Tag, Ticket};
@@ -24,14 +25,14 @@ use crate::node::{Locks, node_id};
 use crate::queue::{MS, Micros, SECOND};
 use crate::surroundings::Env;
 
-/// The slowest disk takes a batch in this time.
+/// The maximum commit latency of the slowest disk.
 const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 
-/// The surroundings of one worker's coordinator for one input.
+/// The environment of one worker's coordinator, for one input.
 pub(crate) struct SimShell<'a> {
     pub(crate) at: WorkerAt,
     pub(crate) boot: u32,
-    /// The latest that the node's wall clock has ever shown.
+    /// The highest reading of the node's wall clock so far.
     pub(crate) latest_wall_ms: u64,
     pub(crate) store: &'a Store,
     pub(crate) hlc: &'a HybridClock,
@@ -39,7 +40,7 @@ pub(crate) struct SimShell<'a> {
     pub(crate) distortion: &'a mut Distortion,
     pub(crate) pending: &'a mut Pending,
     pub(crate) disk_slowness: u64,
-    /// The version of the last row that this node has stamped in this call.
+    /// The version of the last row that this node created in this call.
     pub(crate) stamped: Option<Version>,
     pub(crate) env: &'a mut Env,
 }
@@ -54,7 +55,7 @@ impl SimShell<'_> {
         self.env.random.below(most) * self.disk_slowness
     }
 
-    /// The record of `key` as this node would answer it; `None` if the disk has failed.
+    /// The record of `key` as this node would return it, or `None` if the disk has failed.
     pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
         let record = self.store.read(key).ok()?;
         self.note_held(key, &record);
@@ -67,14 +68,15 @@ impl SimShell<'_> {
         self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
     }
 
-    /// Whether it would answer that the key has a large collection, which it loads now.
+    /// Whether the read would report that the key has a large, uncached collection. If so, loads the
+    /// collection.
     pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
         let is_too_large =
             key.extent == Extent::Ready && matches!(self.store.read_ready(key, true), Ok(None));
         is_too_large && self.store.warm(key).is_ok()
     }
 
-    /// If nothing waits for the disk yet, sees to it that what is added now goes there.
+    /// Schedules the commit of the current batch, unless it is already scheduled.
     fn open_batch(&mut self) {
         if std::mem::replace(&mut self.pending.is_open, true) {
             return;
@@ -89,7 +91,7 @@ impl SimShell<'_> {
         }
     }
 
-    /// Notes who waits for a row of the batch.
+    /// Records an operation that waits for a row of the batch.
     fn note_pending(&mut self, waiting: Waiting, row: &Row<'_>) {
         self.env.journal.stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
@@ -99,11 +101,12 @@ impl SimShell<'_> {
         }
     }
 
-    /// Notes a row that this node coordinates. Repairs pass here, too; their rows are known already.
+    /// Records a row that this node coordinates. This includes repairs, whose rows are already in the
+    /// journal.
     fn note_stamped(&mut self, row: &Row<'_>) {
         self.stamped = Some(row.version);
         if row.version.node == node_id(self.at.node).0 {
-            // The server does it before anything of the turn is sent.
+            // The server persists the clock before it sends any output of the event-loop iteration.
             let _ = self.store.persist_clock(row.version.hlc);
         }
         let now = self.env.queue.now();
@@ -178,7 +181,8 @@ impl Shell for SimShell<'_> {
             _ => message,
         };
         if matches!(message, Message::Prepare { .. }) {
-            // The server does it before anything of the turn is sent: transaction ids are versions.
+            // Transaction IDs are versions, so the server persists the clock before it sends any output of
+            // the event-loop iteration.
             let _ = self.store.persist_clock(self.hlc.now());
         }
         let Env { queue, random, network, names, mutation, .. } = &mut *self.env;
@@ -258,7 +262,7 @@ impl Shell for SimShell<'_> {
     fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
         self.open_batch();
         let is_kept = self.store.hint(&mut self.pending.batch, target.0, key, missed);
-        // The keys of transactions are none of the plan's.
+        // The transaction workload's keys are not among the plan's keys.
         let Some(promise) = promise(target, key, missed) else { return };
         if is_kept {
             self.pending.hints.push(promise);
@@ -276,7 +280,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
-        // The server does it before the reply is sent.
+        // The server persists the clock before it sends the reply.
         let _ = self.store.persist_clock(self.hlc.now());
         self.open_batch();
         self.pending.batch.log(key, value);

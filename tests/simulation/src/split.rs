@@ -1,5 +1,5 @@
-//! The classic case: a cluster falls into two halves under load on both, at SLOPPY QUORUM; both keep serving; after
-//! healing all replicas agree, and no hint is left.
+//! The `--split` scenario: a cluster is partitioned in half, with load at SLOPPY QUORUM on both sides. Both
+//! halves keep serving. After healing, all replicas converge and no hint remains.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,50 +13,51 @@ use crate::report::Report;
 use crate::runner::Failure;
 use crate::world::World;
 
-/// When the cluster falls apart.
+/// When the partition starts.
 pub(crate) const SPLIT_AT: Micros = 20 * SECOND;
-/// How long it stays so.
+/// The duration of the partition.
 pub(crate) const SPLIT_FOR: Micros = 120 * SECOND;
-/// By then both halves know: until then operations may fail.
+/// The time for both halves to detect the partition. Operations may fail until then.
 const NOTICED_WITHIN: Micros = 30 * SECOND;
 
-/// What one half did while the cluster was in two.
+/// The operations of one half during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Half {
-    /// Operations that its nodes took.
+    /// Operations that its nodes started.
     pub asked: u64,
-    /// Those that were done.
+    /// Operations that completed.
     pub done: u64,
-    /// Those that failed in the first half minute.
+    /// Operations that failed in the first 30 seconds.
     pub failed_at_first: u64,
-    /// Those that failed later.
+    /// Operations that failed later.
     pub failed_later: u64,
 }
 
-/// How it went.
+/// The result of the scenario.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SplitReport {
-    /// The run as a whole.
+    /// The report of the whole run.
     pub run: Report,
     /// Both halves.
     pub halves: [Half; 2],
     /// Plain strings that both halves have set or deleted.
     pub contended: u64,
-    /// Acknowledged writes to those in the half whose last write was the older one, and so lost to the other's.
+    /// Acknowledged writes to those strings that last-write-wins discarded: the writes of the half whose last
+    /// write was older.
     pub discarded: u64,
-    /// All acknowledged writes to plain strings while the cluster was in two.
+    /// All acknowledged writes to plain strings during the partition.
     pub written: u64,
-    /// Counters that both halves added to. None of their increments is lost.
+    /// Counters that both halves incremented. None of their increments is lost.
     pub counters: u64,
-    /// Keys that both halves wrote with contexts, and all acknowledged writes to those. Each of them is there at the end,
-    /// or was replaced by who had seen it.
+    /// The keys that both halves wrote with causal contexts, and the acknowledged writes to them. Each such
+    /// write either survives or was superseded by a write whose context covered it.
     pub siblings: (u64, u64),
 }
 
-/// Splits `nodes` nodes in the middle under `seed`.
+/// Partitions `nodes` nodes into two halves, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker objects: among others if a replica misses a row once hints are replayed.
+/// [`Failure`] if a checker finds a violation, such as a replica that lacks a row after hints are replayed.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, Failure> {
     let mut world = World::new(Plan::split(seed, nodes));
     let run = world.run().map_err(|what| Failure { seed, what })?;
@@ -87,7 +88,8 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, Failure> {
         }
     }
     let both = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
-    // The half whose newest write is older loses what it wrote; that it had overwritten some of it itself counts, too.
+    // The half whose newest write is older loses all its writes, including those that it had overwritten
+    // itself.
     let lost = |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
     Ok(SplitReport {
         run,

@@ -1,4 +1,5 @@
-//! What all nodes of a world share: time, chance, the network, and what watches them.
+//! The environment that all simulated nodes share: time, randomness, the network, and the checkers that
+//! observe nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,69 +25,69 @@ use crate::plan::Plan;
 use crate::queue::{MS, Micros, Queue};
 use crate::random::Random;
 
-/// Hints wait for this part of the grace period, as they do by default.
+/// The hint window is the grace period divided by this, as with the defaults.
 const WINDOW_PARTS: Micros = 24;
 
-/// The surroundings of all nodes.
+/// The shared environment of all nodes.
 pub(crate) struct Env {
     pub(crate) queue: Queue<Event>,
     pub(crate) random: Random,
     pub(crate) network: Network,
-    /// Every row ever stamped.
+    /// Every row ever created.
     pub(crate) journal: Journal,
     pub(crate) owed: Owed,
     pub(crate) receipts: ReceiptWatch,
     pub(crate) mutation: Option<Mutation>,
-    /// Keys of which a write has merged siblings, since the world last looked.
+    /// Keys on which a write has merged siblings since the world last checked.
     pub(crate) merged_siblings: Vec<usize>,
-    /// Whether clients keep copies of what they read, and which of these are old, by node.
+    /// Whether clients use client-side caching. `outdated` holds the pending invalidations, by node.
     pub(crate) are_keys_tracked: bool,
     pub(crate) outdated: Vec<(usize, Outdated)>,
-    /// Operations that have ended and whose clients are to be told.
+    /// Operations that have ended and whose clients are not yet notified.
     pub(crate) finished: Vec<(Tag, Outcome)>,
-    /// The incarnation of each node's process, as it says when it makes a link.
+    /// The incarnation of each node's process, as sent in its handshake.
     pub(crate) incarnations: Vec<u64>,
     pub(crate) names: BTreeMap<NodeId, usize>,
-    /// The document that names all nodes, as it was first, and its rings.
+    /// The initial topology document, and its rings.
     pub(crate) topology: Arc<Topology>,
     pub(crate) rings: Rings,
-    /// How often a node has taken another for dead.
+    /// How often a node marked a peer as down.
     pub(crate) suspicions: u64,
-    /// How often a worker has passed a peer over from then on, since its link stood still.
+    /// How often a worker marked a peer as unresponsive because its link had stalled.
     pub(crate) silences: u64,
     /// How often a disk was found full.
     pub(crate) fillings: u64,
     /// Whether at most a minority of wall clocks is ever wrong by more than the allowed drift.
     pub(crate) are_most_clocks_right: bool,
-    /// How often a node went by a time that was far from the truth though most clocks were right.
+    /// How often a node used a time far from the true time, although most clocks were correct.
     pub(crate) strays: u64,
     /// Batches committed.
     pub(crate) commits: u64,
-    /// Records handed over for hints.
+    /// Records sent by hinted handoff.
     pub(crate) replayed: u64,
-    /// How old a deletion must be before its record may go; `None`: nothing is purged.
+    /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
     /// The slots that have keys.
     pub(crate) slots: Vec<Slot>,
-    /// Up to when some replica hides what is dead.
+    /// For each slot, the highest GC watermark up to which some replica hides dead rows.
     hidden: BTreeMap<Slot, Hlc>,
     pub(crate) purged: u64,
-    /// What the operator has set on all nodes.
+    /// The settings of all nodes.
     pub(crate) settings: Settings,
     /// Rows swept.
     pub(crate) swept: u64,
-    /// How often nodes compare what they hold; `None` while they do not.
+    /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) compare_interval: Option<Micros>,
-    /// Exchanges that ended well, and rows that they have sent.
+    /// Completed anti-entropy sessions. `exchanged` counts the rows that sessions sent.
     pub(crate) exchanges: u64,
     pub(crate) exchanged: u64,
-    /// Whether workers without anything under way look after their links, as they do in the server.
+    /// Whether idle workers check their links, as they do in the server.
     pub(crate) has_idle_ticks: bool,
-    /// How many commits in a thousand take long.
+    /// The number of commits per thousand that are slow.
     slow_commits_per_mille: u64,
-    /// What was decided for each epoch of the ring.
+    /// The ring plan decided for each epoch.
     plans: BTreeMap<u64, RingPlan>,
-    /// Two nodes go by different ones.
+    /// Whether two nodes use different plans for the same epoch.
     pub(crate) is_ring_torn: bool,
 }
 
@@ -131,29 +132,29 @@ impl Env {
         }
     }
 
-    /// The rings by `plan`. Most often that is the first one.
+    /// The rings of `plan`. Reuses those of the initial plan, which is the common case.
     pub(crate) fn rings(&self, plan: &RingPlan) -> Rings {
         if *plan == self.topology.plan { self.rings.clone() } else { plan.rings() }
     }
 
-    /// A node goes by `plan` from now on.
+    /// Records that a node has adopted `plan`.
     pub(crate) fn decided(&mut self, plan: &RingPlan) {
         let known = self.plans.entry(plan.epoch).or_insert_with(|| plan.clone());
         self.is_ring_torn |= known != plan;
     }
 
-    /// A replica hides what is dead up to `clock`.
+    /// Records that a replica hides dead rows up to the GC watermark `clock`.
     pub(crate) fn hide(&mut self, slot: Slot, clock: Hlc) {
         let hidden = self.hidden.entry(slot).or_default();
         *hidden = clock.max(*hidden);
     }
 
-    /// Up to when some replica of `slot` hides what is dead.
+    /// The highest GC watermark up to which some replica of `slot` hides dead rows.
     pub(crate) fn hidden(&self, slot: Slot) -> Hlc {
         self.hidden.get(&slot).copied().unwrap_or_default()
     }
 
-    /// Whether every node has gone by about the right time all the while.
+    /// Whether every node has used approximately the correct time so far.
     pub(crate) fn are_times_right(&self) -> bool {
         self.are_most_clocks_right && self.strays == 0
     }
@@ -172,7 +173,7 @@ fn settings(plan: &Plan) -> Settings {
     let usual = Settings::default();
     let window = |grace| Duration::from_micros(grace / WINDOW_PARTS);
     Settings {
-        // Where nothing is to be purged, nothing ever is so old.
+        // Without tombstone GC, the grace period never ends.
         grace: plan.grace.map_or(Duration::MAX, Duration::from_micros),
         hint_window: plan.grace.map_or(usual.hint_window, window),
         repair_interval: Duration::from_micros(plan.compare_interval.unwrap_or_default()),

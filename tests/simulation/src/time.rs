@@ -1,4 +1,4 @@
-//! What a node tells of its wall clock, and whether the time is right that its control plane makes of the others'.
+//! Replies to clock probes, and checks the time that a node's control plane derives from its peers' clocks.
 
 use gyre_cluster::message::Message;
 use gyre_cluster::time::MonoMicros;
@@ -10,22 +10,22 @@ use crate::node::{Node, Process};
 use crate::queue::{Micros, SECOND};
 use crate::surroundings::Env;
 
-/// How far the time of a node may be from the truth while at most a minority of wall clocks is wrong: the allowed drift,
-/// off clocks that are themselves off by less than that (360 ms), and what a measurement may be off.
+/// The maximum error of a node's time while at most a minority of wall clocks is wrong. It is the sum of the
+/// allowed drift, the smaller error of the reference clocks themselves (360 ms), and the measurement error.
 const ASTRAY_MS: u64 = 1_200;
-/// How often that is looked at.
+/// How often a node's time is checked.
 const CHECK_EVERY: Micros = SECOND;
 
-/// The time of one process, as it was checked.
+/// The state of the time check for one process.
 #[derive(Default)]
 pub(crate) struct TimeCheck {
     at: Option<Micros>,
-    /// It has been right since the process started.
+    /// Whether the time has been correct at some point since the process started.
     was_right: bool,
 }
 
 impl Node {
-    /// While most clocks are right, the time of a node that was right stays so.
+    /// Checks that, while most clocks are correct, a node whose time was once correct stays correct.
     pub(crate) fn check_time(&mut self, env: &mut Env) {
         let now = env.queue.now();
         self.latest_ms = self.latest_ms.max(self.now(now).wall.0);
@@ -51,7 +51,7 @@ impl Node {
         time_check.was_right |= is_right;
     }
 
-    /// Answers a question for this node's clock.
+    /// Replies to a clock probe.
     pub(crate) fn tell_clock(&mut self, env: &mut Env, packet: &Packet, nonce: u64) {
         let now = env.queue.now();
         let wall_us = self.clock.read_us(now);

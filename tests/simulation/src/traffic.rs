@@ -1,4 +1,5 @@
-//! Clients' operations on their way: asked for, taken by a node, ended, judged, given up.
+//! The life cycle of client operations: submission, execution on a node, completion, checking, and client
+//! timeout.
 
 use gyre_cluster::coordinator::{Coordinator, Tag, Wanted};
 use gyre_cluster::level::Quorums;
@@ -24,14 +25,15 @@ use crate::whole::WHOLE;
 use crate::workload::{self, Intent};
 use crate::world::World;
 
-/// No operation takes longer on a node that is not paused: a read-modify-write that was forwarded, and a little. If another node takes it
-/// over, or does it since the first has refused, it begins anew.
+/// The maximum duration of an operation on a node that is not paused: a forwarded read-modify-write, plus a
+/// margin. The limit restarts if another node executes the operation after a primary failover or a rejection.
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
-/// A scan asks the replicas of one range after the other.
+/// The timeout for the simulation's own operations. It is long because a scan queries the replicas of one
+/// range after another.
 const OUTCOME_TIME_MAX: Micros = 60 * SECOND;
 
 impl World {
-    /// A client does its next step.
+    /// Runs a client's next step.
     pub(crate) fn client(&mut self, client: usize) {
         if self.plan.transactions.is_some() {
             return self.transact(client);
@@ -86,7 +88,7 @@ impl World {
         tag
     }
 
-    /// An operation reaches its node.
+    /// Starts an operation that has reached its node.
     pub(crate) fn invoke(&mut self, node: usize, tag: Tag) {
         if is_of_transaction(tag) {
             return self.begin_transaction(node, tag);
@@ -110,7 +112,7 @@ impl World {
         self.begin_copy(&operation);
         self.env.receipts.begin(tag, key.key_ref().hash64(), now);
         let pad = if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
-        // Of strings the length must tell which words there are.
+        // A string's length must be determined by the tags that it contains, so it has no padding.
         let pad = if key.kind == Kind::String { 0 } else { pad };
         let value = [word(tag.0).into_bytes(), vec![b'.'; pad]].concat();
         let from = match operation.action {
@@ -127,7 +129,7 @@ impl World {
         }
     }
 
-    /// Tells clients how their operations have ended.
+    /// Delivers the outcomes of finished operations.
     pub(crate) fn deliver(&mut self) {
         for key in std::mem::take(&mut self.env.merged_siblings) {
             self.checkers.merged_siblings(key);
@@ -197,7 +199,8 @@ impl World {
         }
     }
 
-    /// Invariants 10 and 12 as far as time goes: operations end in time, and well once the cluster has recovered.
+    /// Checks the timing parts of invariants 10 and 12: operations end in time, and succeed once the cluster
+    /// has recovered.
     fn check_time(&self, operation: &Operation) -> Result<(), String> {
         let (Some(begun_at), Some(ended_at)) = (operation.begun_at, operation.ended_at) else {
             return Ok(());
@@ -213,7 +216,8 @@ impl World {
         Ok(())
     }
 
-    /// Invariant 12: a sloppy read or blind write is refused only if its node knows fewer live nodes than must answer.
+    /// Checks invariant 12: a sloppy read or blind write is rejected only if its node knows fewer live nodes
+    /// than the level requires.
     fn check_available(&self, operation: &Operation) -> Result<(), String> {
         let is_sloppy = operation.levels.quorums == Quorums::Sloppy && !operation.action.is_modify();
         if operation.end != End::Unavailable || !is_sloppy || self.plan.is_changing {
@@ -227,14 +231,14 @@ impl World {
         let core = &process.workers[operation.worker].core;
         let (peers, own) = (core.live_peers().iter().copied(), node_id(operation.node));
         let own = (process.store.poisoned().is_none()).then_some(own);
-        // A node whose disk is full has a part in reads of what it keeps, and stands in for nobody.
+        // A node with a full disk serves reads of its own replicas, but does not act as a fallback.
         let has_part = |node: &NodeId| {
             let is_replica = replicas.iter().any(|&replica| node_id(replica) == *node);
             core.takes_rows(*node) || operation.action.is_read() && is_replica
         };
         let alive = peers.chain(own).filter(has_part).count();
         if !operation.action.is_read() && replicas.iter().any(|&replica| !core.takes_rows(node_id(replica))) {
-            // For those that are full nobody stands in so that it counts.
+            // A fallback for a full replica does not count toward the quorum.
             return Ok(());
         }
         let replicas = replicas.len();
@@ -246,7 +250,7 @@ impl World {
         Ok(())
     }
 
-    /// The node of an operation has stopped.
+    /// Ends an operation whose node has stopped.
     pub(crate) fn lost(&mut self, tag: Tag) {
         self.end_without_answer(tag, End::Lost);
     }
@@ -290,7 +294,7 @@ impl World {
         }
     }
 
-    /// A client has waited long enough.
+    /// Handles a client's timeout for operation `tag`.
     pub(crate) fn patience(&mut self, tag: Tag) {
         let operation = self.history.get_mut(tag);
         let Some(client) = operation.client else { return };
@@ -301,7 +305,7 @@ impl World {
         }
     }
 
-    /// Runs until an operation of the simulation's own has ended.
+    /// Runs until one of the simulation's own operations has ended, and returns its outcome.
     pub(crate) fn outcome_of(&mut self, tag: Tag) -> Result<Outcome, String> {
         let end = self.env.queue.now() + OUTCOME_TIME_MAX;
         while !self.own.contains_key(&tag.0) && self.env.queue.now() < end {
@@ -311,7 +315,7 @@ impl World {
     }
 }
 
-/// Starts an operation; the version of the row it stamped, if it did so at once.
+/// Starts an operation. Returns the version of its row, if one was assigned immediately.
 fn start(
     core: &mut Coordinator,
     shell: &mut SimShell<'_>,
@@ -351,7 +355,7 @@ fn start(
         Action::Add { delta } => Modify::Add { delta },
         Action::Append => Modify::Append { value, bytes_max: STRING_BYTES_MAX },
         Action::Acquire => {
-            // A lock's value must be known when it is given back.
+            // Strip the padding, because the release must know the lock's exact value.
             let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
             let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
             core.modify(

@@ -1,7 +1,8 @@
-//! Transactions over several keys, run as the server runs them: on what their node has at hand, and if that was old, once more on what a
-//! quorum holds. Money goes from account to account, jobs from list to list, and others change the same keys one at a time.
+//! The `--transactions` scenario. As in the server, a multi-key transaction first runs on local or nearby
+//! data, and is retried on a quorum read if that was stale. Transactions move money between accounts and jobs
+//! between lists, while single-key commands modify the same keys.
 //!
-//! Whatever goes wrong, each transaction is whole: `books.rs` judges.
+//! Each transaction must be atomic under any fault; `books.rs` checks the invariants.
 
 mod books;
 mod program;
@@ -27,29 +28,30 @@ use crate::queue::{MS, Micros, SECOND};
 use crate::traffic::OPERATION_TIME_MAX;
 use crate::world::World;
 
-/// Distinguishes their operations from those on keys of the plan.
+/// The tag bit that distinguishes this workload's operations from those on the plan's keys.
 const TRANSACTION: u64 = 1 << 60;
-/// In the place of a key: the operation is the commit, or the change of a single key.
+/// The key index in the tag of a commit or a single-key command.
 const COMMIT: u64 = 0xff;
-/// In the place of a transaction: its client has given up, and gives locks back.
+/// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
 const NOBODY: u64 = 0;
-/// So often a transaction runs before its client gives up.
+/// The maximum number of attempts per transaction.
 const TRIES_MAX: u64 = 12;
 
 /// While one node is killed or frozen, no command at another node takes longer, its retries included.
 const LATENCY_MAX: Micros = 1_500 * MS;
 
-/// How a run with transactions differs from others.
+/// The settings of a run with transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Terms {
     pub(crate) quorums: Quorums,
-    /// Whether all that is committed must have one order. Not in a broken network that serves both sides.
+    /// Whether committed transactions must be serializable. They need not be if both sides of a network
+    /// partition keep serving.
     pub(crate) is_isolated: bool,
     /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than [`LATENCY_MAX`].
     pub(crate) is_timely: bool,
 }
 
-/// What clients are about.
+/// The state of the transaction workload.
 #[derive(Debug, Default)]
 pub(crate) struct Transactions {
     last: u64,
@@ -57,7 +59,7 @@ pub(crate) struct Transactions {
     pub(crate) books: Books,
 }
 
-/// A transaction, or a change of a single key, that has not ended.
+/// A transaction or single-key command in progress.
 #[derive(Debug)]
 struct Attempt {
     client: usize,
@@ -65,12 +67,12 @@ struct Attempt {
     worker: usize,
     program: Program,
     draft: Draft,
-    /// How many of its keys are being read, and whether one could not be.
+    /// The number of pending reads. `is_unreadable` is set if one has failed.
     unread: usize,
     is_unreadable: bool,
-    /// How often it has run, and when it was last committed.
+    /// The number of retries so far. `committed_at` is when the last commit started.
     tries: u64,
-    /// Whether it reads at the read level: what is near was not enough.
+    /// Whether the attempt reads at the client's read level, because nearby data was stale.
     is_fresh: bool,
     begun_at: Micros,
     committed_at: Option<Micros>,
@@ -78,7 +80,7 @@ struct Attempt {
     seen: Seen,
 }
 
-/// Whether the operation of `tag` is of a transaction.
+/// Whether the operation `tag` belongs to the transaction workload.
 pub(crate) fn is_of_transaction(tag: Tag) -> bool {
     tag.0 >> 60 == 1
 }
@@ -91,14 +93,14 @@ fn id_of(tag: Tag) -> u64 {
     (tag.0 & !TRANSACTION) >> 16
 }
 
-/// What `program`, which changes nothing, sees of `draft`.
+/// Runs the read-only `program` on `draft` and returns what it observes.
 fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
     let now = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
     program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
 }
 
 impl World {
-    /// A client begins the next thing.
+    /// Submits a client's next transaction or command.
     pub(crate) fn transact(&mut self, client: usize) {
         let is_busy = self.transactions.open.values().any(|attempt| attempt.client == client);
         if self.is_resting || is_busy {
@@ -128,7 +130,7 @@ impl World {
         self.env.queue.after(delay, Event::Invoke { node, tag: tag_of(id, 0, COMMIT) });
     }
 
-    /// It reaches its node.
+    /// Starts a transaction or command that has reached its node.
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
         let id = id_of(tag);
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
@@ -186,7 +188,7 @@ impl World {
         Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorums }
     }
 
-    /// Reads what the transaction needs: at first whatever is at hand.
+    /// Reads the transaction's keys. The first attempt reads locally or at ONE.
     fn read_all(&mut self, id: u64) {
         let mut levels = self.levels();
         let is_near = self.plan.nodes <= self.plan.replication && self.env.random.chance(500);
@@ -219,7 +221,7 @@ impl World {
         }
     }
 
-    /// Runs it on what was read, and commits it.
+    /// Runs the transaction on the records that were read, and commits it.
     fn run_transaction(&mut self, id: u64) {
         let levels = self.levels();
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
@@ -230,7 +232,7 @@ impl World {
         let tag = tag_of(id, attempt.tries, COMMIT);
         let Some(process) = &self.nodes[node].process else { return };
         if !process.hlc.is_settled() {
-            // It may not stamp anything yet.
+            // The node's clock is not yet trusted, so it cannot assign versions.
             return self.end_transaction(id, End::Refused);
         }
         let (actor, pusher) = (process.actor, process.pusher());
@@ -256,7 +258,7 @@ impl World {
         }
     }
 
-    /// An operation of a transaction has ended.
+    /// Handles the outcome of one of a transaction's operations.
     pub(crate) fn transacted(&mut self, tag: Tag, outcome: Outcome) {
         let (id, place) = (id_of(tag), tag.0 & 0xff);
         let tries = tag.0 >> 8 & 0xff;
@@ -335,7 +337,7 @@ impl World {
         self.plan.transactions.is_some_and(|terms| terms.is_isolated)
     }
 
-    /// A plain read of attempt `id` has returned `record`.
+    /// Checks `record`, which the plain read of attempt `id` has returned.
     fn read_plainly(&mut self, id: u64, record: Record) {
         let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
@@ -391,7 +393,7 @@ impl World {
         self.env.queue.after(delay, Event::Client { client });
     }
 
-    /// Its node has stopped: what was being committed may have been, or not.
+    /// Ends the transactions of a stopped node. Those that were committing are in doubt.
     pub(crate) fn transactions_lost(&mut self, node: usize) {
         let is_there = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
         let lost: Vec<u64> = self.transactions.open.iter().filter_map(is_there).collect();
@@ -401,7 +403,7 @@ impl World {
         }
     }
 
-    /// What a failed run was like.
+    /// Adds the run's parameters to the failure message `what`.
     pub(crate) fn about_transactions(&self, what: &str) -> String {
         let Plan { nodes, replication, faults, transactions, is_changing, fsync, .. } = &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
@@ -410,7 +412,7 @@ impl World {
         )
     }
 
-    /// What must hold when all is over.
+    /// Checks the final state of the transaction workload.
     pub(crate) fn check_transactions(&mut self) -> Result<(), String> {
         if let Some((id, attempt)) = self.transactions.open.first_key_value() {
             return Err(format!("transaction {id} has never ended: {attempt:?}"));

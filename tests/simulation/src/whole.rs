@@ -1,4 +1,4 @@
-//! What SCAN and DBSIZE ask of the whole cluster once it is at rest: each live key is found once, and counted once.
+//! Checks SCAN and DBSIZE on the quiescent cluster: each live key is returned once and counted once.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +15,17 @@ use crate::network::WORKERS;
 use crate::shell::SimShell;
 use crate::world::World;
 
-/// Distinguishes them from operations on keys. One is under way at a time.
+/// The tag of scans and counts, distinct from those of key operations. Only one is in flight at a time.
 pub(crate) const WHOLE: Tag = Tag(1 << 61);
-/// A key that expires so soon, or has so lately, may be found or not: nodes' times are not quite equal.
+/// A key that expires within this time of now may or may not be found, because the nodes' clocks differ
+/// slightly.
 const LATELY_MS: u64 = 2_000;
 
 impl World {
-    /// Looks for the keys of every database, and counts them.
+    /// Scans and counts the keys of every database.
     pub(crate) fn find_everything(&mut self) -> Result<(), String> {
         if self.env.grace.is_some() {
-            // Deletions become old there, and not on all replicas at the same moment.
+            // With tombstone GC, replicas advance their watermarks at different times.
             return Ok(());
         }
         let databases: BTreeSet<u8> = self.plan.keys.iter().map(|key| key.db).collect();
@@ -46,7 +47,7 @@ impl World {
         Ok(())
     }
 
-    /// The keys of database `db` that live at what `when` makes of the present time, in Unix milliseconds.
+    /// The keys of database `db` that are live at `when(now)`, in Unix milliseconds.
     fn names_alive(&self, db: u8, when: impl Fn(u64) -> u64) -> BTreeSet<String> {
         let at = UnixMillis(when(truth_ms(self.env.queue.now())));
         let is_alive = |&(index, key): &(usize, &Key)| {
@@ -56,7 +57,8 @@ impl World {
         self.plan.keys.iter().enumerate().filter(is_alive).map(|(_, key)| text(&key.name)).collect()
     }
 
-    /// The names that a scan finds in small pages, each asked of another node. Replicas agree, so none is in doubt.
+    /// Scans database `db` in small pages, each through a random node, and returns the key names. The
+    /// replicas have converged, so no key is uncertain.
     fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
@@ -83,7 +85,8 @@ impl World {
         Ok(counts.get(usize::from(db)).map_or(0, |count| count.keys as usize))
     }
 
-    /// Has any worker of any node do what `call` asks for under the tag [`WHOLE`].
+    /// Runs `call`, which must use the tag [`WHOLE`], on a random worker of a random node, and returns the
+    /// outcome.
     fn ask_someone(
         &mut self,
         call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now),

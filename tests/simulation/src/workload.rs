@@ -1,4 +1,5 @@
-//! What clients ask for: for each kind of key the commands that its checker understands, at mixed levels.
+//! The client workload: for each key kind, the commands that its checker supports, at mixed consistency
+//! levels.
 
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::Levels;
@@ -12,7 +13,7 @@ const ONE: Consistency = Consistency::One;
 const QUORUM: Consistency = Consistency::Quorum;
 const ALL: Consistency = Consistency::All;
 
-/// One operation to be.
+/// An operation that is not yet submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Intent {
     pub(crate) key: usize,
@@ -20,7 +21,7 @@ pub(crate) struct Intent {
     pub(crate) levels: Levels,
 }
 
-/// What a client does next: mostly one operation, now and then several at once, as MGET and MSET do.
+/// A client's next step: usually one operation, and sometimes several at once, like MGET and MSET.
 pub(crate) fn step(random: &mut Random, plan: &Plan) -> Vec<Intent> {
     let count = if random.chance(120) { random.within(2..5) } else { 1 };
     (0..count).map(|_| intent(random, plan)).collect()
@@ -70,7 +71,7 @@ fn action(random: &mut Random, kind: Kind) -> Action {
         (Kind::String, 50..70) => Action::Append,
         (Kind::String, 70..85) => Action::Acquire,
         (Kind::String, _) => Action::GetDelete,
-        // What follows a VC.GET is up to the client.
+        // The client generates the writes that follow a VC.GET.
         (Kind::Siblings, 0..55) => Action::GetSiblings,
         (Kind::Siblings, 55..60) => Action::Get,
         (Kind::Siblings, 60..70) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
@@ -94,7 +95,8 @@ fn action(random: &mut Random, kind: Kind) -> Action {
     }
 }
 
-/// Logs and locks want quorums, as anyone who builds on them does; the others want anything.
+/// Chooses consistency levels. Logs and locks are written at QUORUM, as a real application would. Most other
+/// kinds use any level.
 fn levels(random: &mut Random, kind: Kind, action: Action, plan: &Plan) -> Levels {
     let choices: &[Consistency] =
         if plan.is_quorum_only { &[QUORUM] } else { &[ONE, QUORUM, QUORUM, QUORUM, ALL] };
@@ -107,7 +109,7 @@ fn levels(random: &mut Random, kind: Kind, action: Action, plan: &Plan) -> Level
     }
 }
 
-/// How long a client thinks before its next step.
+/// A client's think time before its next step.
 pub(crate) fn think(random: &mut Random, plan: &Plan) -> Micros {
     random.below(plan.think.max(1))
 }

@@ -1,4 +1,4 @@
-//! A simulated world: machines, a network between them, clients, and what goes wrong; one event at a time.
+//! The simulated world: machines, the network, clients and faults, advanced one event at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,10 +30,10 @@ use crate::transactions::{Transactions, is_of_transaction};
 /// The vnodes of each node: few, so that small clusters differ from seed to seed.
 const VNODES: u32 = 8;
 
-/// More events in a second, for each node, are no work but a loop.
+/// More events than this per node and simulated second indicate a livelock.
 const EVENTS_A_SECOND_MAX: u64 = 100_000;
 
-/// A cluster, its clients and its troubles.
+/// A cluster with its clients and faults.
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) ring: Arc<Ring>,
@@ -43,47 +43,47 @@ pub(crate) struct World {
     pub(crate) history: History,
     pub(crate) checkers: Checkers,
     pub(crate) report: Report,
-    /// What was found to be wrong first.
+    /// The first violation.
     pub(crate) violation: Option<String>,
-    /// The key that was judged last.
+    /// The key that was checked last.
     pub(crate) judged: usize,
     /// Outcomes of the simulation's own operations.
     pub(crate) own: BTreeMap<u64, Outcome>,
-    /// No new faults.
+    /// Whether fault injection has stopped.
     pub(crate) is_healing: bool,
-    /// No new steps of clients.
+    /// Whether clients have stopped starting new operations.
     pub(crate) is_resting: bool,
-    /// From then on every operation must succeed.
+    /// The time from which every operation must succeed.
     pub(crate) recovered_at: Option<Micros>,
-    /// The present second, and how many events there were before it.
+    /// The current second, and the number of events before it.
     pace: (Micros, u64),
-    /// How many faults have struck.
+    /// The number of faults injected.
     pub(crate) strikes: u64,
-    /// What clients have got from VC.GET, by operation.
+    /// The causal contexts that VC.GET returned, by operation.
     pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
     pub(crate) unsafe_disks: BTreeSet<usize>,
-    /// What clients have kept of what they have read.
+    /// The client-side cache entries.
     pub(crate) copies: Copies,
     /// Nodes that have lost their disk.
     pub(crate) disks_lost: BTreeSet<usize>,
-    /// What was known to be written when a flush began, by its tag.
+    /// The versions known to be written when each flush started, by the flush's tag.
     pub(crate) flushes: BTreeMap<u64, Known>,
-    /// When each node's clock was last set right.
+    /// When each node's clock was last corrected.
     pub(crate) clock_right_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
-    /// Since when, and until when, nobody saw each node when it was away last.
+    /// The start and end of each node's last absence.
     pub(crate) absences: Vec<Option<(Micros, Option<Micros>)>>,
     /// When each node last synced.
     pub(crate) synced_at: Vec<Micros>,
-    /// When each node last went on after a pause.
+    /// When each node last resumed after a pause.
     pub(crate) resumed_at: Vec<Micros>,
-    /// What was frozen in a run that is about that.
+    /// The freezes of the `--freeze` scenario.
     pub(crate) freezes: Vec<Freeze>,
-    /// How often two nodes have crashed in a run that is about that.
+    /// The number of two-node crashes in the `--crash` scenario.
     pub(crate) crashes: u64,
-    /// What clients are about in a run with transactions.
+    /// The state of the transaction workload.
     pub(crate) transactions: Transactions,
 }
 
@@ -149,7 +149,7 @@ impl World {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
             self.env.queue.after(delay, Event::Fault(FaultEvent::Away));
         }
-        // A scene of its own gives its own orders, before clients are at rest.
+        // A scenario with a duration of zero submits its own orders, before the clients stop.
         if self.plan.is_changing && self.plan.duration > 0 {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::Order));
         }
@@ -161,10 +161,10 @@ impl World {
         }
     }
 
-    /// Lets everything happen that happens before `end`. Stops at a violation.
+    /// Processes all events up to `end`, stopping at the first violation.
     ///
     /// # Errors
-    /// What was violated.
+    /// Returns the violation.
     pub(crate) fn run_until(&mut self, end: Micros) -> Result<(), String> {
         while let Some(event) = self.env.queue.next_until(end) {
             self.report.events += 1;
@@ -186,7 +186,7 @@ impl World {
         Ok(())
     }
 
-    /// A core that keeps itself busy without end would never let time go on.
+    /// Detects a livelocked core, which would keep virtual time from advancing.
     fn check_pace(&mut self) -> Result<(), String> {
         let second = self.env.queue.now() / SECOND;
         if self.pace.0 != second {
@@ -199,7 +199,7 @@ impl World {
         Err(format!("{events} events in one second"))
     }
 
-    /// Notes that something is wrong.
+    /// Records a violation, if `verdict` is one.
     pub(crate) fn violated(&mut self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.violation.get_or_insert(what);
@@ -249,7 +249,7 @@ impl World {
         if !self.nodes[receiver].receive(&mut self.env, &packet) {
             self.report.clock_refusals += 1;
             let (link, connection) = (packet.link, packet.connection);
-            // Whichever side refuses closes; the owner of the link is told at once or a little later.
+            // The rejecting side closes the link. The owner is notified immediately or slightly later.
             let delay = if packet.is_answer { 0 } else { MS };
             self.env.queue.after(delay, Event::LinkBroken { link, connection });
         }
@@ -268,7 +268,7 @@ impl World {
         self.link_ended(link, connection);
     }
 
-    /// Whoever serves a link sees that it has ended.
+    /// Notifies the serving side of a link that it has closed.
     fn link_ended(&mut self, link: LinkIndex, connection: u32) {
         let (peer, worker) = (link.peer(self.plan.nodes), Network::server(link, connection, self.plan.nodes));
         let id = Network::id(link, connection);
@@ -307,7 +307,7 @@ impl World {
         self.look_at_disk(node);
     }
 
-    /// An operator mends a disk that has failed, a while later.
+    /// Runs store maintenance, and schedules the operator's repair of a newly failed disk.
     fn look_at_disk(&mut self, node: usize) {
         self.nodes[node].tend_store(&mut self.env);
         let is_new =
@@ -319,7 +319,7 @@ impl World {
         }
     }
 
-    /// A process ends without warning; others learn that within `notice`.
+    /// Crashes a process. Its peers detect the crash within `notice`.
     pub(crate) fn stop(&mut self, node: usize, notice: Micros) {
         if self.nodes[node].process.is_none() {
             return;
@@ -332,7 +332,7 @@ impl World {
             self.nodes[node].disk.lose_dirty_marks();
         }
         for event in self.nodes[node].stop() {
-            // Connections to it end; what else waited for it is gone with it.
+            // Client connections to the node close. All other queued events are discarded.
             if let Event::Invoke { tag, .. } = event
                 && !is_of_transaction(tag)
             {
@@ -353,7 +353,7 @@ impl World {
         tags.into_iter().for_each(|tag| self.lost(tag));
     }
 
-    /// The machine of a stopped node forgets what was not synced.
+    /// Discards unsynced data on the machine of a stopped node.
     pub(crate) fn lose_rows(&mut self, node: usize) {
         let unsynced = self.nodes[node].disk.unsynced_batches();
         let kept = self.env.random.index(unsynced + 1);
@@ -366,7 +366,7 @@ impl World {
         }
     }
 
-    /// The machine of a stopped node gets an empty disk.
+    /// Replaces the disk of a stopped node with an empty one.
     pub(crate) fn lose_all_rows(&mut self, node: usize) {
         self.nodes[node].lose_disk(self.plan.is_cold);
         self.unsafe_disks.remove(&node);
@@ -377,17 +377,17 @@ impl World {
         self.rows_are_lost(node, Loss::Disk);
     }
 
-    /// What was promised of the keys of `node` becomes what their replicas still hold.
+    /// After data loss on `node`, lowers the guarantees for its keys to what their replicas still hold.
     pub(crate) fn rows_are_lost(&mut self, node: usize, loss: Loss) {
         self.env.owed.hints_gone(self.env.queue.now());
         if loss == Loss::Disk {
-            // What it had stored of a flush under way is gone, too.
+            // The node has also lost its part of any flush in progress.
             self.flushes.values_mut().for_each(Vec::clear);
         }
         let held: Vec<Vec<Record>> = self.nodes.iter().map(|node| self.all_records(node)).collect();
         for key in 0..self.plan.keys.len() {
             let replicas = self.checkers.key(key).replicas.clone();
-            // It may have stood in for one of them.
+            // With sloppy quorums, the node may have been a fallback for one of the replicas.
             if !replicas.contains(&node) && self.plan.sloppy_per_mille == 0 {
                 continue;
             }
@@ -410,7 +410,7 @@ impl World {
         })
     }
 
-    /// A paused process goes on with everything that has come meanwhile.
+    /// Resumes a paused process, and delivers the events that arrived meanwhile.
     pub(crate) fn resume(&mut self, node: usize) {
         if !std::mem::replace(&mut self.nodes[node].is_paused, false) {
             return;

@@ -1,11 +1,12 @@
-//! A checker that catches no bug is worth nothing: each deliberate bug must be caught, within a stated number of seeds.
+//! Tests the checkers themselves: each planted bug must be caught within a stated number of seeds.
 
 use gyre_simulation::{Failure, Mutation, Options, run_seeds};
 
-/// What CI has.
+/// The number of cores in CI.
 const THREADS: usize = 2;
 
-/// The bug, and within how many seeds it must be caught. `docs/simulation.md` says how many it took.
+/// Each bug, with the number of seeds within which it must be caught. `docs/simulation.md` lists the actual
+/// numbers.
 const BOUNDS: [(Mutation, u64); 43] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
@@ -52,7 +53,7 @@ const BOUNDS: [(Mutation, u64); 43] = [
     (Mutation::WaitCountsIntents, 20),
 ];
 
-/// What takes long is caught every night: a rare bug, and those of purging, but for one.
+/// Whether the bug is tested only nightly: rare bugs, and all but one of the tombstone GC bugs.
 fn takes_long(mutation: Mutation) -> bool {
     match mutation {
         Mutation::ClockMarkForgotten
@@ -90,7 +91,7 @@ fn catch(is_chosen: impl Fn(Mutation) -> bool) {
         let is_changing = mutation.is_of_the_ring();
         let is_tracking = mutation.is_of_copies();
         let is_transacting = mutation.is_of_transactions();
-        // Keys with the same replicas are stored together.
+        // Keys with the same replicas are applied together, so this bug needs a larger cluster.
         let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
         let mutation_only = Options { mutation: Some(mutation), nodes, ..Options::default() };
         let options = Options { is_purging, is_changing, is_tracking, is_transacting, ..mutation_only };

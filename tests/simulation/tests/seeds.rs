@@ -1,4 +1,4 @@
-//! Seeds that every commit must survive, and that a seed is what it says: one history.
+//! The seeds that every commit must pass, and a test that each seed is deterministic.
 
 use std::ops::Range;
 
@@ -6,10 +6,10 @@ use gyre_simulation::{
     Failure, Options, Report, crash, freeze, grow, replay_command, run_seed, run_seeds, split,
 };
 
-/// What CI has.
+/// The number of cores in CI.
 const THREADS: usize = 2;
 
-/// Fails the test with the command that runs the seed again.
+/// Unwraps a result. On failure, prints the command that replays the seed.
 fn expect(result: Result<Report, Failure>, options: Options) -> Report {
     result.unwrap_or_else(|Failure { seed, what }| {
         panic!("seed {seed} failed: {what}\nagain: {}", replay_command(seed, options))
@@ -21,7 +21,7 @@ fn two_hundred_seeds_hold() {
     let options = Options::default();
     let report = expect(run_seeds(0..200, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    // A run in which nothing happens proves nothing.
+    // Coverage checks: a run without faults or work proves nothing.
     assert!(report.done > 200_000 && report.strikes > 1_000 && report.stops > 500, "{report}");
     assert!(report.batches_lost > 100 && report.poisoned > 20 && report.suspicions > 50, "{report}");
     assert!(report.fillings > 20, "{report}");
@@ -46,7 +46,7 @@ fn hours_hold() {
     expect(run_seeds(0..4, options, THREADS, |_, _| ()), options);
 }
 
-/// Nodes are away for 2, 4, 80 and 200 hours where the grace period is 72, all of it 120 times shorter.
+/// Nodes are down for 2, 4, 80 and 200 hours with a grace period of 72 hours, all scaled down by 120.
 #[test]
 fn deletions_are_forgotten_and_stay_deleted() {
     purge(0..2);
@@ -63,11 +63,11 @@ fn purge(seeds: Range<u64>) {
     let options = Options { is_purging: true, ..Options::default() };
     let report = expect(run_seeds(seeds, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    // Not every node that is away for long enough is given up: some seeds have none.
+    // A long outage does not always expire the member, so some seeds have no expired member.
     assert!(report.purged > 500 * number && (number < 10 || report.lapses * 2 > number), "{report}");
 }
 
-/// Nodes join, leave, and change their weight all the while.
+/// Nodes keep joining, leaving and changing weight.
 #[test]
 fn nothing_is_lost_while_the_ring_changes() {
     let options = Options { is_changing: true, ..Options::default() };
@@ -76,7 +76,7 @@ fn nothing_is_lost_while_the_ring_changes() {
     assert!(report.ring_changes > 80 && report.done > 40_000, "{report}");
 }
 
-/// Clients keep copies of what they read, and none is ever older than the bound.
+/// No client-side cache entry stays stale for longer than the bound.
 #[test]
 fn what_clients_keep_is_never_old() {
     let options = Options { is_tracking: true, ..Options::default() };
@@ -85,7 +85,7 @@ fn what_clients_keep_is_never_old() {
     assert!(report.copies > 10_000 && report.copies_dropped > 5_000, "{report}");
 }
 
-/// Money and jobs go from key to key, and nobody ever sees one in two places, or in none.
+/// Money and jobs move between keys, and no client ever observes one duplicated or missing.
 #[test]
 fn transactions_are_whole_whatever_fails() {
     let options = Options { is_transacting: true, ..Options::default() };
@@ -100,7 +100,7 @@ fn ten_nodes_join_fifty_and_the_network_splits_while_the_ring_passes_to_them() {
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.what));
     println!("{report}");
     assert!(report.nodes == (50, 10) && report.run.done > 10_000, "{report}");
-    // Two steps: each asks every owner twice and hears of it once, and some proposals collide.
+    // Each of the two steps sends every owner two requests and one notification, and some proposals collide.
     assert!(report.decide_messages < 40.0 && report.seconds < 300, "{report}");
 }
 
@@ -118,7 +118,7 @@ fn a_node_or_a_link_that_freezes_costs_the_others_a_second() {
         println!("{nodes} nodes, seed {seed}: {report}");
         assert!(report.freezes > 5 && report.done > 10_000 && report.failed_at_first > 0, "{report}");
         assert!(report.failed_otherwise.is_empty(), "{report}");
-        // A second at most, but for who finds its key locked by an operation that waits so.
+        // At most one second, except for an operation whose key is locked by another stalled operation.
         assert!(report.longest < 1_500_000, "{report}");
     }
 }

@@ -1,4 +1,5 @@
-//! What must hold once faults have stopped and everything has come to rest (invariant 6, and the ends of 1 and 7).
+//! Convergence checks, run after faults have stopped and the cluster is quiescent (invariant 6, and the final
+//! checks of 1 and 7).
 
 use gyre_storage::{Body, Cell, KeyRef, Place, Record, UnixMillis};
 
@@ -8,7 +9,7 @@ use crate::history::{Key, Kind};
 use crate::node::Node;
 use crate::surroundings::Env;
 
-/// What the replicas of all keys hold, compared.
+/// The result of comparing the replicas of all keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Agreement {
     /// Keys on which all replicas agree cell for cell.
@@ -18,7 +19,7 @@ pub struct Agreement {
 }
 
 impl Checkers {
-    /// The end of `key`: `record` is what a read at ALL shows.
+    /// Checks the final state of `key`. `record` is the result of a read at ALL.
     pub(crate) fn check_end(&self, key: usize, record: &Record, wall: UnixMillis, env: &Env) -> Verdict {
         let watch = self.key(key);
         if watch.kind == Kind::Siblings {
@@ -57,12 +58,12 @@ impl Checkers {
         agreement
     }
 
-    /// All replicas of `key` hold the same.
+    /// Checks that all replicas of `key` hold equivalent records.
     pub(crate) fn check_equal(&self, index: usize, key: &Key, nodes: &[Node], env: &Env) -> Verdict {
         let hidden = env.hidden(key.key_ref().slot());
         let mut first: Option<(usize, Record)> = None;
         for &node in &self.key(index).replicas {
-            // Not all replicas hide it at the same moment.
+            // Replicas advance their GC watermarks at different times.
             let record = nodes[node].holds(key.key_ref()).without_dead(hidden);
             match &first {
                 None => first = Some((node, record)),
@@ -77,11 +78,12 @@ impl Checkers {
     }
 }
 
-/// A record without the cells that its register has voided for ever: a replica need not know them.
+/// Normalizes a record by dropping the cells that its register has permanently superseded. A replica need not
+/// have them.
 pub(crate) fn meaning(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
     let void: Vec<u64> = record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
-    // Nor which elements have been removed: if none lives, it need not know when they would have expired either.
+    // Nor does a replica need element tombstones, or the expiry of a collection without live elements.
     let elements = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {

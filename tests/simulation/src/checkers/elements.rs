@@ -1,10 +1,11 @@
-//! What is added to a set or a queue stays until somebody removes it, and what was removed stays away (invariant 13).
+//! Checks that a member of a set or queue stays until a client removes it, and is never resurrected
+//! (invariant 13).
 //!
-//! A client adds nothing but a member that names its operation, so each is added once. What a read must know follows from levels that
-//! overlap, as for all other kinds of key (`held.rs`).
+//! Each member contains the tag of the operation that adds it, so it is added only once. As for all other key
+//! kinds, quorum overlap determines what a read must observe (`held.rs`).
 //!
-//! Only its answer says which member a pop has taken. One without an answer may have taken any, or none: so no more may be missing than
-//! there are such pops.
+//! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
+//! member or none, so the number of missing members must not exceed the number of such pops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,13 @@ use super::journal::last_word;
 use super::{Promised, Verdict, ensure};
 use crate::history::{Action, End, Operation};
 
-/// How many members are added to a key.
+/// The maximum number of members added to one key.
 const MEMBERS_MAX: usize = 300;
 
-/// Where members are, by the operations that added them.
+/// The element ID of each member, by the tag of the operation that added it.
 type Places = BTreeMap<u64, Place>;
 
-/// What a read must know.
+/// The additions and removals that a read must observe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ElementFloor {
     added: BTreeSet<u64>,
@@ -30,7 +31,7 @@ pub(crate) struct ElementFloor {
 }
 
 impl ElementFloor {
-    /// Keeps what at least `count` of `records` know.
+    /// Keeps only the additions and removals that at least `count` of `records` reflect.
     fn retain(&mut self, records: &[&Record], count: usize, places: &Places) {
         let is_left =
             |knows: &dyn Fn(&Record) -> bool| records.iter().filter(|record| knows(record)).count() >= count;
@@ -44,24 +45,24 @@ impl ElementFloor {
     }
 }
 
-/// What has been seen of one set or queue.
+/// The checker state of one set or queue.
 #[derive(Debug)]
 pub(crate) struct ElementWatch {
-    /// Members that somebody was asked to add.
+    /// Members whose addition was requested.
     asked: BTreeSet<u64>,
-    /// Members that somebody was asked to remove, or has popped.
+    /// Members whose removal was requested, or that were popped.
     condemned: BTreeSet<u64>,
-    /// Pops of which nobody knows what they took, if anything.
+    /// Pops with an unknown outcome.
     unanswered: BTreeSet<u64>,
-    /// Members that were popped at levels which give each away once.
+    /// Members that were popped at consistency levels that guarantee at-most-once delivery.
     given: BTreeSet<u64>,
-    /// At `h - 1`: what at least h replicas know.
+    /// Index `h - 1` holds the operations that at least h replicas have applied.
     by_holders: Vec<ElementFloor>,
-    /// What was acknowledged in whatever way: the end must know it.
+    /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementFloor,
-    /// What two nodes at least had stored when it was acknowledged.
+    /// Operations that at least two nodes had stored when they were acknowledged.
     durable: ElementFloor,
-    /// The same, but for what one of the two has lost since.
+    /// Like `durable`, minus the operations that one of the two nodes has since lost.
     held_twice: ElementFloor,
 }
 
@@ -79,12 +80,12 @@ impl ElementWatch {
         }
     }
 
-    /// Whether enough was added.
+    /// Whether the key has reached its limit of added members.
     pub(crate) fn is_full(&self) -> bool {
         self.asked.len() >= MEMBERS_MAX
     }
 
-    /// A node takes an operation.
+    /// Records that a node has started an operation.
     pub(crate) fn begin(&mut self, operation: &Operation) {
         match operation.action {
             Action::AddMember | Action::Push { .. } => drop(self.asked.insert(operation.tag.0)),
@@ -94,20 +95,21 @@ impl ElementWatch {
         }
     }
 
-    /// An operation has ended.
+    /// Records that an operation has ended.
     pub(crate) fn end(&mut self, operation: &Operation) {
         if operation.end != End::TimedOut {
             self.unanswered.remove(&operation.tag.0);
         }
     }
 
-    /// What a read that asks `needed` replicas must know.
+    /// The lower bound for a read of `needed` replicas.
     pub(crate) fn floor(&self, needed: usize) -> ElementFloor {
         let holders = self.by_holders.len().checked_sub(needed);
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// A read has ended: could it show `record`? `holders` replicas then hold what it shows, if that is a promise.
+    /// Checks that a completed read may return `record`. If the read is a guarantee, `holders` replicas now
+    /// hold its result.
     pub(crate) fn read(&mut self, operation: &Operation, record: &Record, holders: Option<usize>) -> Verdict {
         let shown = self.members(record).map_err(|what| format!("{what}\n{operation}"))?;
         self.check_seen(operation, &shown)?;
@@ -117,7 +119,7 @@ impl ElementWatch {
         Ok(())
     }
 
-    /// A change was acknowledged with `answer`: `holders` replicas know it.
+    /// Records that an RMW was acknowledged with `answer`, and that `holders` replicas have applied it.
     pub(crate) fn acknowledge(&mut self, operation: &Operation, answer: &Answer, holders: usize) -> Verdict {
         let (member, is_added) = match (operation.action, answer) {
             (Action::AddMember, Answer::Integer(1)) | (Action::Push { .. }, Answer::Integer(1..)) => {
@@ -151,7 +153,7 @@ impl ElementWatch {
         Ok(())
     }
 
-    /// A pop has taken `value`: which member that is.
+    /// Checks a pop that returned `value`, and returns the popped member.
     fn popped(&mut self, operation: &Operation, value: &[u8]) -> Result<u64, String> {
         let member = last_word(value).ok_or_else(|| format!("it took {value:?}\n{operation}"))?;
         self.condemned.insert(member);
@@ -163,12 +165,13 @@ impl ElementWatch {
         Ok(member)
     }
 
-    /// The end: `record` is what a read at ALL shows.
+    /// Checks the final state. `record` is the result of a read at ALL.
     pub(crate) fn check_end(&self, record: &Record) -> Verdict {
         self.check(&self.members(record)?, &self.acknowledged)
     }
 
-    /// A replica has lost rows: replicas now hold what `records` say, all nodes what `anywhere` does.
+    /// Handles data loss on a replica. `records` is now the state of each replica, and `anywhere` that of
+    /// every node.
     pub(crate) fn rows_lost(
         &mut self,
         records: &[Record],
@@ -186,7 +189,7 @@ impl ElementWatch {
             Promised::Nothing => None,
         };
         if let Some(floor) = promised {
-            // What has been removed is purged one day.
+            // The tombstone of a removed member is eventually purged.
             let is_there = |member: &u64| anywhere.iter().any(|record| knows(record, *member, places));
             self.check_lost(floor, is_there).map_err(|what| {
                 format!("one node has lost rows, and with them what two had acknowledged: {what}")
@@ -198,7 +201,7 @@ impl ElementWatch {
         Ok(())
     }
 
-    /// The members that `record` shows.
+    /// The live members of `record`.
     fn members(&self, record: &Record) -> Result<BTreeSet<u64>, String> {
         let (mut members, kinds) = (BTreeSet::new(), [Kind::Set, Kind::List]);
         let elements = record.elements().into_iter();
@@ -213,7 +216,7 @@ impl ElementWatch {
         Ok(members)
     }
 
-    /// Whether an operation that began with its floor could see `shown` and nothing else.
+    /// Checks that `shown` is a valid result, given the operation's lower bound.
     fn check_seen(&self, operation: &Operation, shown: &BTreeSet<u64>) -> Verdict {
         let floor = operation.elements.as_deref();
         floor.map_or(Ok(()), |floor| self.check(shown, floor)).map_err(|what| format!("{what}\n{operation}"))
@@ -226,7 +229,7 @@ impl ElementWatch {
         Ok(())
     }
 
-    /// Nothing is missing but what somebody has removed, or may have.
+    /// Checks that every missing member was removed by a client, or may have been.
     fn check_lost(&self, floor: &ElementFloor, is_there: impl Fn(&u64) -> bool) -> Verdict {
         let lost = floor.added.iter().filter(|member| !self.condemned.contains(member) && !is_there(member));
         let lost: Vec<&u64> = lost.collect();
@@ -239,7 +242,7 @@ impl ElementWatch {
     }
 }
 
-/// Whether `record` comes of a state that knew `member`.
+/// Whether `record` derives from a state that contained `member`.
 fn knows(record: &Record, member: u64, places: &Places) -> bool {
     let elements = record.elements().zip(places.get(&member));
     elements.is_some_and(|(elements, place)| elements.version_of(*place).is_some())

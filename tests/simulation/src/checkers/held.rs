@@ -1,18 +1,19 @@
-//! What at least so many replicas of a key are known to hold, and so what a read of so many others must see.
+//! Quorum overlap: tracks what at least h replicas of a key are known to hold, and derives what a read must
+//! observe.
 //!
-//! A write acknowledged at a level, or a read answered at one, says that as many replicas as the level asks for hold its
-//! row or a newer one (a read repairs before it answers). A read that asks `needed` of n replicas meets at least one of
-//! any n - needed + 1. So one rule covers every mix of levels: QUORUM with QUORUM, ALL with ONE, ONE with ALL; and ONE
-//! with ONE promises nothing.
+//! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
+//! hold its row or a newer one (read repair completes before the reply). A read of `needed` out of n replicas
+//! intersects any set of n - needed + 1 replicas. This one rule covers every mix of levels: QUORUM with
+//! QUORUM, ALL with ONE, and ONE with ALL. ONE with ONE guarantees nothing.
 
 use gyre_storage::{Record, UnixMillis, Version, View, parse_integer};
 
-/// What an operation must at least see.
+/// A lower bound on the state that an operation must observe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Floor {
     /// The version of the register.
     pub(crate) version: Version,
-    /// The value of a counter that is only added to.
+    /// The value of an increment-only counter.
     pub(crate) count: i64,
 }
 
@@ -27,13 +28,13 @@ impl Floor {
         self.count = self.count.min(other.count);
     }
 
-    /// What a record shows.
+    /// The version and counter value of `record`.
     pub(crate) fn of(record: &Record) -> Floor {
         Floor { version: record.base(), count: count(record).unwrap_or(0) }
     }
 }
 
-/// The value of a counter that has no expiry; `None` if the record is no number.
+/// The value of a counter without an expiry, or `None` if the record is not a number.
 pub(crate) fn count(record: &Record) -> Option<i64> {
     match record.view(UnixMillis(0)) {
         None => Some(0),
@@ -43,17 +44,17 @@ pub(crate) fn count(record: &Record) -> Option<i64> {
     }
 }
 
-/// Floors by number of holders.
+/// Lower bounds, by the number of replicas that hold them.
 #[derive(Clone, Debug)]
 pub(crate) struct Held {
-    /// At `h - 1`: what at least h replicas hold.
+    /// Index `h - 1` is the state that at least h replicas hold.
     by_holders: Vec<Floor>,
-    /// At `h - 1`: the sum of acknowledged increments that at least h replicas hold.
+    /// Index `h - 1` is the sum of the acknowledged increments that at least h replicas hold.
     added: Vec<i64>,
 }
 
 impl Held {
-    /// Nothing is known of `replicas` replicas.
+    /// Creates empty bounds for `replicas` replicas.
     pub(crate) fn new(replicas: usize) -> Held {
         Held { by_holders: vec![Floor::default(); replicas], added: vec![0; replicas] }
     }
@@ -62,17 +63,17 @@ impl Held {
         self.by_holders.len()
     }
 
-    /// `holders` replicas hold `floor`.
+    /// Records that `holders` replicas hold `floor`.
     pub(crate) fn raise(&mut self, holders: usize, floor: Floor) {
         self.by_holders.iter_mut().take(holders).for_each(|held| held.raise(floor));
     }
 
-    /// `holders` replicas hold one more increment.
+    /// Records that `holders` replicas hold one more increment.
     pub(crate) fn add(&mut self, holders: usize, delta: i64) {
         self.added.iter_mut().take(holders).for_each(|added| *added += delta);
     }
 
-    /// What a read that asks `needed` replicas must see.
+    /// The lower bound for a read of `needed` replicas.
     pub(crate) fn seen_by(&self, needed: usize) -> Floor {
         let Some(at) = self.replicas().checked_sub(needed) else { return Floor::default() };
         let mut floor = self.by_holders.get(at).copied().unwrap_or_default();
@@ -80,7 +81,7 @@ impl Held {
         floor
     }
 
-    /// Replicas have lost rows: they now hold `records`, and no more than that is promised.
+    /// Lowers the bounds to `records`, the state of the replicas after data loss.
     pub(crate) fn cap(&mut self, records: &[Record]) {
         let replicas = self.replicas();
         for holders in 1..=replicas {
@@ -91,7 +92,7 @@ impl Held {
     }
 }
 
-/// The least that any `asked` of the replicas show together.
+/// The minimum merged state over all subsets of `asked` replicas.
 fn least_seen(records: &[Record], asked: usize) -> Floor {
     let mut least: Option<Floor> = None;
     for subset in 0u32..1 << records.len() {

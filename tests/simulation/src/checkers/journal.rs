@@ -1,5 +1,5 @@
-//! Every row ever stamped. No row may come from nowhere, change, or be stamped twice, and stamps must respect what their
-//! node has stamped or shown before.
+//! A journal of every row ever created. Checks that no row is fabricated or mutated, that no version is
+//! assigned twice, and that a node's versions exceed those it has previously assigned or returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,15 @@ use crate::plan::Plan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
-/// How far the durable clock mark may stand ahead of the newest row; a restart begins there.
+/// How far the durable clock mark may be ahead of the newest row. A restarted clock resumes from the mark.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
-/// Nothing is written so long after its client was told how it ended: a primary begins it as long as the forwarder may have
-/// waited, by clocks that differ, and then it may take as long as any operation.
+/// No operation may write this long after its client received the outcome. A primary may start it for as long
+/// as the forwarding node may have waited, measured on skewed clocks, and it may then take as long as any
+/// operation.
 const BEGUN_LATE: Micros = 8 * SECOND;
 
-/// What is known of a row.
+/// The journal entry of a row.
 #[derive(Clone, Copy, Debug)]
 struct Fact {
     content: u64,
@@ -33,33 +34,34 @@ struct Fact {
 struct KeyRows {
     /// By cell and version.
     rows: BTreeMap<(Cell, Version), Fact>,
-    /// The least version of a row whose value ends with an operation's word. There are two if a node proposed one that nobody took, and
-    /// another did it in its place.
+    /// For each operation, the lowest version of a row whose value ends with its tag. There are two such rows
+    /// if one node's CAS was not accepted and another node executed the operation instead.
     by_word: BTreeMap<u64, Version>,
-    /// The dot under which an operation's value is among the siblings.
+    /// The dot of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
-    /// Each sibling's value.
+    /// The hash of each sibling's value.
     siblings: BTreeMap<Dot, u64>,
-    /// Where the element is that an operation has added.
+    /// The ID of the element that each operation added.
     places: BTreeMap<u64, Place>,
 }
 
 /// All rows, by key.
 pub(crate) struct Journal {
     keys: Vec<KeyRows>,
-    /// For each node and key, the greatest version it has stamped or shown since it started.
+    /// For each node and key, the greatest version that the node has assigned or returned since it started.
     known: BTreeMap<(usize, usize), Version>,
-    /// For each node and key, the greatest version it has stamped and acknowledged, before this start too.
+    /// For each node and key, the greatest version that the node has assigned and acknowledged, across
+    /// restarts.
     acknowledged: BTreeMap<(usize, usize), Version>,
-    /// Whether every node has gone by about the right time all the while.
+    /// Whether every node has used approximately the correct time so far.
     are_times_right: bool,
-    /// What changes under way are stamped with, by key.
+    /// The versions reserved by in-flight RMWs, by key.
     reserved: BTreeSet<(usize, Version)>,
     violation: Option<String>,
     stamps: u64,
-    /// The horizons of flushes, which stand for tombstones of all keys.
+    /// The flush versions, each of which acts as a tombstone for all keys.
     horizons: BTreeSet<Version>,
-    /// When the operations ended of which nobody knows what they did.
+    /// The end times of operations with an unknown outcome.
     in_doubt: BTreeMap<u64, Micros>,
 }
 
@@ -78,12 +80,13 @@ impl Journal {
         }
     }
 
-    /// Operation `word` ended at `now`, and may have been done or not.
+    /// Records that operation `word` ended at `now` with an unknown outcome.
     pub(crate) fn doubted(&mut self, word: u64, now: Micros) {
         self.in_doubt.insert(word, now);
     }
 
-    /// `node` will stamp what follows from what it reads of `key` now, if anything does, with `version`.
+    /// Records that `node` has reserved `version` for the write, if any, that results from its current read
+    /// of `key`.
     pub(crate) fn reserved(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
         if let Some(key) = Key::index_of(key.key).filter(|_| version.node == node_id(node).0) {
             self.stamp(node, key, version);
@@ -102,8 +105,8 @@ impl Journal {
         }
     }
 
-    /// `node`, whose wall clock has shown `latest_wall_ms` at most, sends or stores a row as a coordinator: one it stamps
-    /// `now`, or a repair with one that is known.
+    /// Records that `node`, as coordinator, sends or stores a row: either a new row created at `now`, or a
+    /// known row for a repair. `latest_wall_ms` is the highest reading of the node's wall clock so far.
     pub(crate) fn stamped(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
         let place = (row.cell, row.version);
@@ -137,7 +140,7 @@ impl Journal {
         {
             let known = rows.by_word.get(&word).copied();
             rows.by_word.insert(word, known.map_or(row.version, |known| known.min(row.version)));
-            // GETEX makes a register of what was a sibling.
+            // GETEX converts a sibling into a register.
             let is_done_now = known.is_none() && !rows.dots.contains_key(&word);
             let is_late = self.in_doubt.get(&word).is_some_and(|ended_at| ended_at + BEGUN_LATE < now);
             if is_done_now && is_late && self.are_times_right {
@@ -157,12 +160,12 @@ impl Journal {
         }
     }
 
-    /// A flush has stamped its horizon.
+    /// Records the version of a flush.
     pub(crate) fn flushed(&mut self, horizon: Version) {
         self.horizons.insert(horizon);
     }
 
-    /// Whether `row` is what a flush has made of a key.
+    /// Whether `row` is a tombstone that results from a flush.
     fn is_flush(&self, row: &Row<'_>) -> bool {
         row.cell == Cell::Register && row.body == Body::Tombstone && self.horizons.contains(&row.version)
     }
@@ -172,12 +175,12 @@ impl Journal {
         &self.keys[key].dots
     }
 
-    /// Where the elements of a key are, or were, by the operations that added them.
+    /// The IDs of a key's current and former elements, by the operations that added them.
     pub(crate) fn places(&self, key: usize) -> &BTreeMap<u64, Place> {
         &self.keys[key].places
     }
 
-    /// A node stores `row`. What is only proposed may end up elsewhere.
+    /// Records that a node stores `row`. An element that is only proposed may end up with a different ID.
     pub(crate) fn stored(&mut self, row: &Row<'_>) {
         let (Some(key), Cell::Patch, Body::Value(patch)) = (Key::index_of(row.key.key), row.cell, row.body)
         else {
@@ -189,7 +192,7 @@ impl Journal {
         }
     }
 
-    /// A row reaches a replica.
+    /// Checks a row that a replica receives against the journal.
     pub(crate) fn received(&mut self, row: &Row<'_>) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
         let fact = self.keys[key].rows.get(&(row.cell, row.version));
@@ -206,7 +209,7 @@ impl Journal {
         self.check_siblings(key, row);
     }
 
-    /// The siblings of a row have the values that were written, or none if they expired and were swept.
+    /// Checks that each sibling in a row has the value that was written, unless it has expired and was swept.
     fn check_siblings(&mut self, key: usize, row: &Row<'_>) {
         let Body::Siblings { set, .. } = row.body else { return };
         let set = SiblingSet::decode(set).expect("a row that is sent can be decoded");
@@ -219,7 +222,7 @@ impl Journal {
         }
     }
 
-    /// A client of `node` was shown `record`.
+    /// Records that `node` returned `record` to a client.
     pub(crate) fn shown(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
         let Some(key) = Key::index_of(key_ref.key) else { return };
         record.rows(key_ref).for_each(|row| self.received(&row));
@@ -227,7 +230,7 @@ impl Journal {
         *known = record.newest_version().max(*known);
     }
 
-    /// A write that `node` has stamped as `version` was acknowledged.
+    /// Records the acknowledgment of a write to which `node` assigned `version`.
     pub(crate) fn acknowledged(&mut self, node: usize, key: usize, version: Version) {
         if version.node == node_id(node).0 {
             let acknowledged = self.acknowledged.entry((node, key)).or_default();
@@ -235,20 +238,20 @@ impl Journal {
         }
     }
 
-    /// A node has stopped: what it has shown to others need not be in its store. What it has acknowledged must be below
-    /// whatever it stamps from now on.
+    /// Records that a node has stopped. Rows that it returned to clients need not be in its store, but its
+    /// future versions must exceed all that it has acknowledged.
     pub(crate) fn stopped(&mut self, node: usize) {
         self.known.retain(|(of, _), _| *of != node);
         self.known.extend(self.acknowledged.iter().filter(|((of, _), _)| *of == node));
     }
 
-    /// A node has lost what it had not synced, perhaps also how far its clock was.
+    /// Records that a node has lost its unsynced data, which may include its clock mark.
     pub(crate) fn clock_lost(&mut self, node: usize) {
         self.known.retain(|(of, _), _| *of != node);
         self.acknowledged.retain(|(of, _), _| *of != node);
     }
 
-    /// A node goes by a wrong time, for a reason that no node could see through.
+    /// Records that a node uses a wrong time, for a reason that no node could detect.
     pub(crate) fn strayed(&mut self) {
         self.are_times_right = false;
     }
@@ -263,8 +266,8 @@ impl Journal {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether the register row of `version`, or one after it, is a deletion that is over and done with at `horizon`, or
-    /// may have been deleted among siblings.
+    /// Whether the register row of `version`, or a later row, is a deletion at or below the GC watermark
+    /// `horizon`, or is a sibling row that may have been deleted.
     pub(crate) fn is_dead(&self, key: usize, version: Version, horizon: Hlc) -> bool {
         let is_over = |fact: &Fact| {
             fact.is_tombstone || fact.is_sibling || fact.expiry_ms.is_some_and(|at| at <= horizon.millis())
@@ -274,17 +277,17 @@ impl Journal {
         version.hlc <= horizon && later.any(|(_, fact)| is_over(fact))
     }
 
-    /// How many rows were stamped.
+    /// The number of rows created.
     pub(crate) fn stamps(&self) -> u64 {
         self.stamps
     }
 
-    /// Something is wrong with a node.
+    /// Records an invariant violation on a node.
     pub(crate) fn violated(&mut self, what: String) {
         self.violation.get_or_insert(what);
     }
 
-    /// What was found to be wrong first.
+    /// Takes the first violation.
     pub(crate) fn violation(&mut self) -> Option<String> {
         self.violation.take()
     }
@@ -304,7 +307,7 @@ fn content(row: &Row<'_>) -> u64 {
     match row.body {
         Body::Tombstone => mix(1),
         Body::Value(value) | Body::Formed(_, value) => mix(expiry ^ 2) ^ hash_of(value),
-        // All but the values, which may be swept one by one.
+        // Hash everything except the values, which may be swept individually.
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a row that is sent can be decoded");
             let seen = set.seen().iter().map(|dot| (dot, 0));
@@ -324,19 +327,19 @@ fn hash_of(value: &[u8]) -> u64 {
     })
 }
 
-/// The word that operation `tag` writes into a value.
+/// The marker that operation `tag` writes into a value.
 pub(crate) fn word(tag: u64) -> String {
     format!("#{tag};")
 }
 
-/// The operation whose word stands last in `value`.
+/// The tag of the last marker in `value`.
 pub(crate) fn last_word(value: &[u8]) -> Option<u64> {
     let start = value.iter().rposition(|&byte| byte == b'#')? + 1;
     let end = start + value[start..].iter().position(|&byte| byte == b';')?;
     std::str::from_utf8(&value[start..end]).ok()?.parse().ok()
 }
 
-/// All operations whose words stand in `value`, in order.
+/// The tags of all markers in `value`, in order.
 pub(crate) fn words(value: &[u8]) -> Vec<u64> {
     let text = String::from_utf8_lossy(value);
     text.split('#').skip(1).filter_map(|word| word.split(';').next()?.parse().ok()).collect()

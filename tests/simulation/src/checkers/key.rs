@@ -1,4 +1,4 @@
-//! What has been seen of one key, and whether the next thing seen of it could be.
+//! Per-key checker: validates each operation against the earlier observations of its key.
 
 use gyre_cluster::level::Consistency;
 use gyre_cluster::modify::ModifyReply;
@@ -17,28 +17,29 @@ use crate::clock::truth_ms;
 use crate::history::{Action, Kind, Operation};
 use crate::surroundings::Env;
 
-/// How late a value may be read after its expiry while most clocks are right: as far as a node's time may be off.
+/// How long after its expiry a value may be read while most clocks are correct: the maximum error of a node's
+/// time.
 const LATE_MS_MAX: u64 = 1_200;
 
-/// What has been seen of one key.
+/// The checker state of one key.
 pub(crate) struct KeyWatch {
     pub(crate) kind: Kind,
     pub(super) index: usize,
     pub(crate) slot: Slot,
-    /// The nodes of its preference list.
+    /// The nodes in the key's preference list.
     pub(crate) replicas: Vec<usize>,
     pub(super) held: Held,
-    /// The greatest version acknowledged in whatever way: the end must not be older.
+    /// The greatest version acknowledged at any level. The final state must not be older.
     pub(super) acknowledged: Floor,
     /// An acknowledged flush has deleted this and everything older.
     pub(super) flushed: Version,
-    /// The greatest version that two nodes at least had stored when it was acknowledged.
+    /// The greatest version that at least two nodes had stored when it was acknowledged.
     pub(super) durable: Version,
-    /// The same, but for what one of the two has lost since.
+    /// Like `durable`, but excluding versions that one of the two nodes has since lost.
     pub(super) held_twice: Version,
     /// The versions of acknowledged writes.
     pub(super) settled: Vec<Version>,
-    /// The sum of all increments that were ever asked for.
+    /// The sum of all increments ever requested.
     pub(super) asked: i64,
     /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows. Read-modify-writes are
     /// then serial under every fault.
@@ -53,7 +54,7 @@ pub(crate) struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Whether it is a collection.
+    /// Whether the key is a collection.
     pub(super) fn has_elements(&self) -> bool {
         matches!(self.kind, Kind::Set | Kind::Queue)
     }
@@ -62,7 +63,7 @@ impl KeyWatch {
         level.needed(self.replicas.len())
     }
 
-    /// A write is over, well or not; a read says nothing of order.
+    /// Records the end of a write, successful or not, for the order check. Ignores reads.
     pub(super) fn ended(&mut self, operation: &Operation) {
         if let (false, Some(at), Some(version)) =
             (operation.action.is_read(), operation.ended_at, operation.version)
@@ -71,7 +72,7 @@ impl KeyWatch {
         }
     }
 
-    /// Invariants 1 to 5 and 7, as far as one read shows them.
+    /// Checks invariants 1 to 5 and 7, as far as a single read can.
     pub(super) fn read(
         &mut self,
         operation: &mut Operation,
@@ -96,7 +97,7 @@ impl KeyWatch {
         );
         self.check_zombie(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
-            // Of a long string it is changed without the value.
+            // The expiry of a long string is updated separately from its value.
             let changed = record.elements().filter(|own| own.version_of(Place::DEADLINE).is_some());
             let expiry_ms = match changed {
                 Some(elements) => elements.expiry().map(|at| at.0),
@@ -144,14 +145,15 @@ impl KeyWatch {
         Ok(())
     }
 
-    /// Whether `record` shows the row of `version` or a newer one, or that row is a deletion that is over and done with.
+    /// Whether `record` contains the row of `version` or a newer one, or that row is a deletion below the GC
+    /// watermark.
     pub(crate) fn holds(&self, record: &Record, version: Version, env: &Env) -> bool {
         let is_gone = || env.journal.is_dead(self.index, version, env.hidden(self.slot));
         record.base() >= version || record.base() == Version::ZERO && is_gone()
     }
 
-    /// What all replicas have agreed to have is seen by every read, at whatever level: nothing older comes back
-    /// (invariant 4).
+    /// Checks for resurrection (invariant 4): every read, at any level, must observe the writes below the
+    /// agreed GC watermark.
     fn check_zombie(&self, record: &Record, env: &Env, operation: &Operation) -> Verdict {
         let hidden = env.hidden(self.slot);
         let settled = self.settled.iter().filter(|version| version.hlc <= hidden).max();
@@ -195,7 +197,7 @@ impl KeyWatch {
         Ok(())
     }
 
-    /// A row of `version` is where its level says.
+    /// Records that as many replicas as the operation's write level requires hold the row of `version`.
     fn acknowledge(&mut self, operation: &Operation, version: Version) {
         if operation.is_tainted {
             return;
@@ -233,7 +235,7 @@ impl KeyWatch {
                 self.siblings.acknowledge(operation, holders);
             }
             (Action::DeleteSiblings { .. }, _) if self.kind == Kind::Siblings => {
-                // If it found nothing to delete it need not have written.
+                // A delete that found nothing to remove need not have written a row.
                 let (read, write) = (operation.levels.read, operation.levels.write);
                 let holders = self.needed(read).min(self.needed(write));
                 self.siblings.acknowledge(operation, holders);
@@ -255,7 +257,7 @@ impl KeyWatch {
         Ok(())
     }
 
-    /// What holds besides while read-modify-writes are serial.
+    /// Additional checks that apply while read-modify-writes are serial.
     pub(super) fn serial(&mut self, operation: &Operation, outcome: &Outcome) -> Verdict {
         match (self.kind, operation.action, outcome) {
             (Kind::Log, Action::Append, Outcome::Modified(_)) => self.log.appended(operation),

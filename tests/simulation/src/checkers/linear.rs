@@ -1,14 +1,15 @@
-//! Whether everything that was done to a string at QUORUM could have been done one after the other, each at some moment between its
-//! start and its end.
+//! Linearizability checker for strings at QUORUM: each operation must appear to take effect atomically
+//! between its invocation and its completion.
 //!
-//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), in the form of Lowe, "Testing for
-//! Linearizability" (2017): it goes through the history in time and keeps every state that the key may be in, with the operations
-//! under way that have taken effect. Only where an operation ends must it have.
+//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), in the form given
+//! by Lowe, "Testing for Linearizability" (2017). It walks the history in time order and tracks every
+//! possible state of the key, together with the pending operations that have taken effect in that state. An
+//! operation must have taken effect only when it completes.
 //!
-//! Two things are allowed beyond that, since blind writes and reads take no lock (`docs/consistency.md`):
+//! Because blind writes and reads take no lock, two relaxations apply (`docs/consistency.md`):
 //!
-//! - A blind write may take effect more than once while it is under way.
-//! - A read may show a write that has not been acknowledged by then. That need never have taken effect.
+//! - A blind write may take effect more than once while it is pending.
+//! - A read may return a write that is not yet acknowledged. That write need never take effect.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -20,19 +21,19 @@ use super::journal::{word, words};
 use crate::history::{Action, End, Operation};
 use crate::queue::Micros;
 
-/// A search that must look at more states than this for one operation is given up.
+/// The search is abandoned if one operation requires more states than this.
 const STATES_MAX: usize = 30_000;
-/// How many calls before it are shown with one that is wrong.
+/// The number of preceding calls that are printed with a violation.
 const SHOWN: usize = 12;
 
-/// The words in a value; `None`: there is none.
+/// The operation tags in a value, or `None` if the key is absent.
 type Value = Option<Vec<u64>>;
 
-/// What has been done to one key.
+/// The call history of one key.
 #[derive(Default)]
 pub(crate) struct LinearWatch {
     calls: BTreeMap<u64, Call>,
-    /// A replica has lost rows.
+    /// Set once a replica has lost rows.
     is_over: bool,
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct LinearWatch {
 struct Call {
     action: Action,
     begun_at: Micros,
-    /// `None`: nobody knows whether it was done.
+    /// `None` if the outcome is unknown.
     end: Option<(Micros, Answer)>,
 }
 
@@ -48,12 +49,12 @@ struct Call {
 enum Answer {
     Done,
     Value(Value),
-    /// Of an APPEND the length, of a conditional deletion how many keys are gone.
+    /// The new length for an APPEND, or the number of deleted keys for a conditional delete.
     Number(i64),
     IsSet(bool),
 }
 
-/// A state that the key may be in, and which of the operations under way have led to it.
+/// A possible state of the key, and the pending operations that have taken effect in it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     value: Value,
@@ -67,7 +68,7 @@ impl LinearWatch {
         }
     }
 
-    /// An operation has ended; one without an answer need not be told of.
+    /// Records the end of an operation. Optional for operations that got no reply.
     pub(crate) fn end(&mut self, operation: &Operation, outcome: &Outcome) {
         if matches!(operation.end, End::Unavailable | End::Overloaded) {
             // Nothing was sent.
@@ -101,7 +102,8 @@ impl LinearWatch {
         self.is_over = true;
     }
 
-    /// Judges all of it. Answers how many operations were judged: fewer than there are if the search was given up.
+    /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
+    /// the search was abandoned.
     pub(crate) fn check(&self) -> Result<usize, String> {
         let calls = self.calls.iter().filter(|(_, call)| !self.is_read_of_unfinished(call));
         let mut moments: Vec<(Micros, bool, u64)> = Vec::new();
@@ -137,7 +139,8 @@ impl LinearWatch {
         Ok(judged)
     }
 
-    /// The states in which `tag` has taken effect, each by some order of what is `open`. `None`: there are too many.
+    /// The states in which `tag` has taken effect, over all orderings of the `open` operations. Returns
+    /// `None` if there are too many.
     fn after(&self, states: &HashSet<State>, open: &[u64], tag: u64) -> Option<HashSet<State>> {
         let (mut after, mut seen) = (HashSet::new(), states.clone());
         let mut left: Vec<State> = states.iter().cloned().collect();
@@ -184,7 +187,8 @@ impl LinearWatch {
 }
 
 impl Call {
-    /// What a key that held `value` holds after this, which is operation `tag`. `None`: it would have had another answer.
+    /// Applies this call, operation `tag`, to `value` and returns the new value. Returns `None` if the reply
+    /// would differ from the recorded one.
     fn on(&self, tag: u64, value: &Value) -> Option<Value> {
         let with = || Some([value.clone().unwrap_or_default(), vec![tag]].concat());
         let (after, answer) = match self.action {
@@ -207,7 +211,7 @@ impl Call {
 }
 
 impl super::Checkers {
-    /// Invariant 14, of all keys. Answers how many operations were judged.
+    /// Checks invariant 14 on all keys. Returns the number of operations checked.
     pub(crate) fn check_linear(&self) -> Result<usize, (usize, String)> {
         let judge =
             |(index, key): (usize, &super::KeyWatch)| key.linear.check().map_err(|what| (index, what));
@@ -241,7 +245,7 @@ mod tests {
         };
         assert_eq!((lock(true, false), lock(false, true)), (Ok(2), Ok(2)));
         assert!(lock(true, true).is_err() && lock(false, false).is_err());
-        // An increment of the second that does not know of the first.
+        // A lost update: the second APPEND does not observe the first.
         let appends = |length| {
             history(&[
                 (SET, 0, Some((1, Answer::Done))),
@@ -251,11 +255,11 @@ mod tests {
         };
         assert_eq!(appends(9), Ok(3));
         assert!(appends(6).is_err());
-        // A write that is lost, and one that may have been.
+        // A lost write is a violation, unless its outcome was unknown.
         let lost = |end| history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, Answer::Value(None))))]);
         assert!(lost(Some((1, Answer::Done))).is_err());
         assert_eq!(lost(None), Ok(1));
-        // Seen, and gone while it was under way.
+        // A write is read and then disappears, which is allowed only while it is pending.
         let seen = |end| {
             history(&[
                 (SET, 0, Some((end, Answer::Done))),

@@ -1,7 +1,8 @@
-//! Whether what clients saw could have happened. Numbers of invariants are those of `docs/simulation.md`.
+//! Invariant checkers for the history that clients observe. Invariants are numbered as in
+//! `docs/simulation.md`.
 //!
-//! Operations are judged by when their node took them and when it ended them; that is stricter than what clients, who
-//! learn of both a little later, could judge by.
+//! An operation's interval runs from when its node starts it to when its node ends it. This is stricter than
+//! the interval that the client observes.
 
 pub(crate) mod convergence;
 mod elements;
@@ -39,41 +40,43 @@ use modifies::{LockWatch, LogWatch, SequenceWatch};
 use order::OrderWatch;
 use siblings::SiblingWatch;
 
-/// How many words are appended to a log.
+/// The maximum number of appends to one log key.
 const LOG_WORDS_MAX: usize = 500;
 
-/// The level of all flushes.
+/// The consistency level of all flushes.
 pub(crate) const FLUSH_LEVEL: Consistency = Consistency::Quorum;
 
-/// All checkers that look at operations.
+/// All checkers that inspect operations.
 pub(crate) struct Checkers {
     keys: Vec<KeyWatch>,
     /// Whether all wall clocks stay within the allowed drift of each other.
     clocks_are_close: bool,
-    /// Acknowledged writes over which earlier ones won, since most clocks were wrong, or a node began among too few.
+    /// The number of acknowledged writes that lost to earlier ones, because most clocks were wrong or a node
+    /// started with too few peers.
     pub(crate) overtaken: u64,
-    /// Whether every node has reached every other in good time so far, so that read-modify-writes are serial and nobody
-    /// stands in.
+    /// Whether every node has reached every other in time so far, so that read-modify-writes are serial and
+    /// no fallback is used.
     is_serial: bool,
 }
 
 type Verdict = Result<(), String>;
 
-/// How a machine has lost rows.
+/// The cause of data loss on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// It lost power, and with it what it had not synced.
+    /// A power failure, which loses unsynced data.
     Power,
-    /// It lost its disk.
+    /// The loss of the whole disk.
     Disk,
 }
 
-/// What must still be somewhere when a machine has lost rows.
+/// The writes that must survive on some node after one machine has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Promised {
-    /// What two nodes had when it was acknowledged, and had until now.
+    /// Writes that two nodes held from their acknowledgment until now.
     HeldTwice,
-    /// What two nodes had stored when it was acknowledged: no two lose rows of the same second.
+    /// Writes that two nodes had stored when they were acknowledged. No two nodes lose rows from the same
+    /// second.
     Durable,
     Nothing,
 }
@@ -131,7 +134,7 @@ impl Checkers {
         }
     }
 
-    /// The ring has changed: other nodes keep the keys now.
+    /// Updates the replicas of each key after a ring change.
     pub(crate) fn follow(&mut self, ring: &Ring, env: &Env) {
         for key in &mut self.keys {
             key.replicas = ring.replicas(key.slot).iter().map(|id| env.names[id]).collect();
@@ -142,14 +145,14 @@ impl Checkers {
         &self.keys[key]
     }
 
-    /// What every read at STRICT QUORUM shows of a key, or something newer.
+    /// The minimum version of a key that every read at STRICT QUORUM returns.
     pub(crate) fn strictly_seen(&self, key: usize) -> Version {
         let watch = &self.keys[key];
         watch.held.seen_by(watch.needed(FLUSH_LEVEL)).version
     }
 
-    /// Whether there were so many operations of this kind that there should be no more: each row of a log holds all of it,
-    /// and what must be known of siblings grows with each write.
+    /// Whether the key has reached its limit for this kind of operation. Each row of a log contains the whole
+    /// log, and the sibling checker's state grows with each write.
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
         let watch = &self.keys[key];
         match action {
@@ -160,7 +163,8 @@ impl Checkers {
         }
     }
 
-    /// What is known to be written of the keys of database `db`: what a flush that begins now deletes.
+    /// The versions known to be written for the keys of database `db`. A flush that starts now must delete
+    /// them.
     pub(crate) fn known(&self, keys: &[Key], db: u8) -> Vec<(usize, Version)> {
         let is_there = |key: &usize| keys[*key].db == db;
         let known =
@@ -168,7 +172,7 @@ impl Checkers {
         (0..keys.len()).filter(is_there).map(known).collect()
     }
 
-    /// What was `known` when a flush began was deleted by it, and it was acknowledged.
+    /// Records that an acknowledged flush has deleted the versions that were `known` when it started.
     pub(crate) fn flushed(&mut self, known: Vec<(usize, Version)>) {
         for (key, version) in known {
             let flushed = &mut self.keys[key].flushed;
@@ -176,17 +180,18 @@ impl Checkers {
         }
     }
 
-    /// A write to `key` had to merge siblings.
+    /// Records that a write to `key` had to merge siblings.
     pub(crate) fn merged_siblings(&mut self, key: usize) {
         self.keys[key].siblings.merged();
     }
 
-    /// Some node does not count on another any more: they may see different first replicas from now on.
+    /// Records that some node considers another unresponsive. From now on, nodes may disagree about
+    /// primaries.
     pub(crate) fn somebody_was_silent(&mut self) {
         self.is_serial = false;
     }
 
-    /// A node takes an operation.
+    /// Records that a node has started an operation, and sets the operation's lower bounds.
     pub(crate) fn begin(&mut self, operation: &mut Operation) {
         let is_binding = self.is_serial || operation.levels.quorums == Quorums::Strict;
         let key = &mut self.keys[operation.key];
@@ -204,7 +209,7 @@ impl Checkers {
             if key.kind == Kind::Siblings && operation.action.is_read() {
                 operation.siblings = Some(Box::new(key.siblings.floor(needed)));
             }
-            // A pop shows what it takes.
+            // A pop returns the element that it removes, so it is also a read.
             if key.has_elements()
                 && (operation.action.is_read() || matches!(operation.action, Action::Pop { .. }))
             {
@@ -228,7 +233,7 @@ impl Checkers {
         }
     }
 
-    /// An operation has ended: could it, with this outcome? `wall` is its node's clock.
+    /// Checks the outcome of an operation that has ended. `wall` is its node's clock.
     pub(crate) fn end(
         &mut self,
         operation: &mut Operation,
@@ -272,7 +277,7 @@ impl Checkers {
                 );
             }
             Outcome::Modified(reply) => key.modified(operation, reply, env)?,
-            // Where a clock was wrong, and just after a restart.
+            // Expected if a clock was wrong, and just after a restart.
             Outcome::Refused(ModifyError::ContextAhead) => {}
             Outcome::Refused(_) => {
                 ensure!(key.kind == Kind::Mixed, "a {:?} key refused {operation}", key.kind);
@@ -284,11 +289,12 @@ impl Checkers {
         if is_serial { key.serial(operation, outcome) } else { Ok(()) }
     }
 
-    /// A replica of `key` has lost rows. `records` gives what each replica holds now, `anywhere` what each node holds.
+    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and `anywhere`
+    /// that of every node.
     ///
-    /// What two nodes had acknowledged must still be somewhere: after the loss of a disk in any case, if until then two
-    /// held it; after that of power unless under `appendfsync no` (the plan does not let two machines lose rows of the
-    /// same second).
+    /// A write that two nodes acknowledged must survive on some node. After a disk loss, this always applies
+    /// if two nodes held the write until then. After a power failure, it applies except under
+    /// `appendfsync no` (the plan never lets two machines lose rows from the same second).
     pub(crate) fn rows_lost(
         &mut self,
         key: usize,

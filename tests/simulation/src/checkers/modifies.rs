@@ -11,17 +11,17 @@ use super::{Verdict, ensure};
 use crate::history::{End, Operation};
 use crate::queue::Micros;
 
-/// A key that words are appended to.
+/// The checker state of a key to which clients append their operation tags.
 #[derive(Default)]
 pub(crate) struct LogWatch {
-    /// Words whose APPEND was acknowledged, and when.
+    /// The acknowledgment time of each APPEND, by tag.
     appended: BTreeMap<u64, Micros>,
-    /// How many words were asked for.
+    /// The number of APPENDs requested.
     pub(crate) asked: usize,
 }
 
 impl LogWatch {
-    /// A read shows `value`: no word may stand in it twice.
+    /// Checks that no tag occurs twice in `value`, the result of a read.
     pub(crate) fn read(&self, value: &[u8], operation: &Operation) -> Verdict {
         let mut words = words(value);
         let count = words.len();
@@ -35,12 +35,13 @@ impl LogWatch {
         Ok(())
     }
 
-    /// An APPEND was acknowledged while all are serial.
+    /// Records an APPEND that was acknowledged while RMWs are serial.
     pub(crate) fn appended(&mut self, operation: &Operation) {
         self.appended.insert(operation.tag.0, operation.ended_at.unwrap_or_default());
     }
 
-    /// While all are serial, a read that overlaps with the writes shows every word acknowledged before it began.
+    /// While RMWs are serial, a read whose quorum overlaps the write quorums must return every APPEND
+    /// acknowledged before it started.
     pub(crate) fn must_have_all(&self, record: &Record, operation: &Operation) -> Verdict {
         let levels = operation.levels;
         if levels.read == gyre_cluster::level::Consistency::One {
@@ -82,14 +83,14 @@ impl SequenceWatch {
     }
 }
 
-/// A key that is set only if it is absent, and deleted by who has set it.
+/// The checker state of a lock: a key that is set only if absent, and deleted by the client that set it.
 #[derive(Default)]
 pub(crate) struct LockWatch {
     holder: Option<Tag>,
 }
 
 impl LockWatch {
-    /// A SET NX was acknowledged while all are serial: nobody else may hold the lock.
+    /// Checks a SET NX that was acknowledged while RMWs are serial: no other client may hold the lock.
     pub(crate) fn acquired(&mut self, operation: &Operation) -> Verdict {
         debug_assert_eq!(operation.end, End::Done, "only a SET NX that was done acquires");
         if let Some(holder) = self.holder {
@@ -99,7 +100,7 @@ impl LockWatch {
         Ok(())
     }
 
-    /// The holder is about to give the lock back.
+    /// Records that the holder is about to release the lock.
     pub(crate) fn release(&mut self, holder: Tag) {
         if self.holder == Some(holder) {
             self.holder = None;

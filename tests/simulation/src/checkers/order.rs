@@ -1,30 +1,32 @@
-//! Writes far enough apart are ordered as they happened: while most wall clocks are within the allowed drift of each
-//! other, a write that ended before another began has the lesser version. So nothing comes back that was overwritten or
-//! deleted (invariant 4), whatever became of it in between.
+//! Checks that sufficiently separated writes are ordered in real time. While most wall clocks are within the
+//! allowed drift of each other, a write that ended before another started has the lower version. An
+//! overwritten or deleted value is therefore never resurrected (invariant 4), whatever happened to it in
+//! between.
 
 use gyre_storage::Version;
 
 use crate::history::Operation;
 use crate::queue::{Micros, SECOND};
 
-/// How far apart writes must be: clocks that are half a drift off either way, and a restart that begins at the durable
-/// mark, ahead of both.
+/// The required separation. It covers clocks that are off by half the drift in opposite directions, and a
+/// restart from the durable clock mark, which is ahead of both.
 const APART: Micros = 2 * SECOND;
-/// How far if some clocks are wrong: times may be off by the drift more, and clocks are followed that are as far ahead.
+/// The required separation if some clocks are wrong. A node's time may be off by one more drift, and nodes
+/// follow clocks that are equally far ahead.
 const APART_ASTRAY: Micros = 4 * SECOND;
 
-/// When writes to a key ended, each with the greatest version of any until then.
+/// The end times of the writes to a key, each with the greatest version up to that time.
 #[derive(Default)]
 pub(crate) struct OrderWatch(Vec<(Micros, Version)>);
 
 impl OrderWatch {
-    /// A write of `version` has ended, however.
+    /// Records that a write of `version` has ended, with any outcome.
     pub(crate) fn ended(&mut self, at: Micros, version: Version) {
         let greatest = self.0.last().map_or(version, |(_, greatest)| version.max(*greatest));
         self.0.push((at, greatest));
     }
 
-    /// A write was acknowledged. Answers whether an earlier one will win over it.
+    /// Whether an earlier write supersedes this acknowledged write.
     pub(crate) fn is_overtaken(
         &self,
         operation: &Operation,

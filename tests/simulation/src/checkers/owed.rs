@@ -1,10 +1,13 @@
-//! What hints owe: once they are replayed, every replica has a row that was acknowledged, read or not (the part of
-//! invariant 6 that holds without repair).
+//! Checks hinted handoff: once hints are replayed, every replica has each acknowledged row, without read
+//! repair (the part of invariant 6 that holds without anti-entropy).
 //!
-//! It holds of the newest row of a key, whatever became of older ones, unless a hint of it may have been lost in a way
-//! that repair is for: its coordinator stopped before it could see who is silent; a message that asked for a hint
-//! was lost; a hint was refused for want of room or became too old, or a store failed; a machine lost what it had not
-//! synced.
+//! The check applies to the newest row of each key, regardless of older rows. A row is exempt if its hint may
+//! have been lost in a way that anti-entropy exists to repair:
+//!
+//! - Its coordinator stopped before it could detect the unresponsive replicas.
+//! - A hint request was lost.
+//! - A hint was rejected for lack of space or expired, or a store failed.
+//! - A machine lost unsynced data.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +21,10 @@ use crate::node::{Node, Process, node_id};
 use crate::plan::Plan;
 use crate::queue::{Micros, SECOND};
 
-/// So long after a row was stamped its coordinator may still have hints to give for it.
+/// For this long after a row is created, its coordinator may still have to create hints for it.
 const HINTS_GIVEN_WITHIN: Micros = 10 * SECOND;
 
-/// A hint in a batch on its way to the disk, or in a message.
+/// A hint in an uncommitted batch or in a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Promise {
     pub(crate) key: usize,
@@ -29,33 +32,33 @@ pub(crate) struct Promise {
     pub(crate) target: u64,
 }
 
-/// What has become of hints, as far as it excuses a replica that misses a row.
+/// Tracks the lost hints that exempt a row from the check.
 #[derive(Default)]
 pub(crate) struct Owed {
-    /// Asked for, and not stored yet.
+    /// Hints that were requested but are not yet stored.
     asked: BTreeSet<Promise>,
-    /// Rows of which a hint was not kept.
+    /// Rows for which a hint was not stored.
     excused: BTreeSet<(usize, Version)>,
-    /// When processes have stopped.
+    /// The node and time of each process stop.
     stops: Vec<(usize, Micros)>,
-    /// When a machine last lost rows, or hints became too old.
+    /// When a machine last lost rows, or hints last expired.
     lost_at: Option<Micros>,
-    /// A disk that took no writes kept a node from forgetting what it had kept for others, after the hint of it had gone.
+    /// Whether a failing disk kept a node from deleting its fallback rows after their hint was removed.
     is_left_over: bool,
 }
 
 impl Owed {
-    /// A node asks another for a hint.
+    /// Records that a node has requested a hint from another node.
     pub(crate) fn ask(&mut self, promise: Promise) {
         self.asked.insert(promise);
     }
 
-    /// A hint is stored.
+    /// Records that a hint was stored.
     pub(crate) fn kept(&mut self, promise: Promise) {
         self.asked.remove(&promise);
     }
 
-    /// A hint will not be.
+    /// Records that a hint will not be stored.
     pub(crate) fn excuse(&mut self, key: usize, version: Version) {
         self.excused.insert((key, version));
     }
@@ -64,24 +67,24 @@ impl Owed {
         self.stops.push((node, now));
     }
 
-    /// A machine has lost what it had not synced, or hints have become too old: what was written before may be missing.
+    /// Records that a machine lost unsynced data or that hints expired. Earlier writes may be missing.
     pub(crate) fn hints_gone(&mut self, now: Micros) {
         self.lost_at = Some(now);
     }
 
-    /// A store failed while hints were removed and what they named forgotten.
+    /// Records that a store failed while it was deleting hints and their rows.
     pub(crate) fn not_forgotten(&mut self) {
         self.is_left_over = true;
     }
 
-    /// Whether a hint of the row was asked for and never stored.
+    /// Whether a hint for the row was requested but never stored.
     fn is_unhinted(&self, key: usize, version: Version) -> bool {
         let first = Promise { key, version, target: 0 };
         let is_open = self.asked.range(first..).next().is_some_and(|p| (p.key, p.version) == (key, version));
         is_open || self.excused.contains(&(key, version))
     }
 
-    /// Why a replica may miss the row, if it may.
+    /// Whether a replica is allowed to lack the row.
     fn is_excused(&self, key: usize, version: Version, begun_at: Micros) -> bool {
         let is_stopped = |&(node, at): &(usize, Micros)| {
             node_id(node).0 == version.node && (begun_at..begun_at + HINTS_GIVEN_WITHIN).contains(&at)
@@ -91,8 +94,9 @@ impl Owed {
             || self.lost_at.is_some_and(|at| at >= begun_at)
     }
 
-    /// Whoever has kept rows for others has forgotten them with their hints, but for cells that it goes on from itself.
-    /// Nothing is demanded once a process has stopped, a hint became too old or a disk refused: what is left then purging finds.
+    /// Checks that every fallback has deleted its rows together with their hints, except for cells that its
+    /// own actor continues to update. Skipped once a process has stopped, a hint has expired or a disk has
+    /// rejected a write: tombstone GC finds the orphaned rows then.
     pub(crate) fn check_forgotten(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.stops.is_empty() || self.lost_at.is_some() || self.is_left_over {
             return Ok(());
@@ -119,8 +123,8 @@ impl Owed {
 }
 
 impl Checkers {
-    /// Every replica has the newest row of each key, where hints must have brought it. Answers of how many keys that
-    /// could be demanded.
+    /// Checks that every replica has the newest row of each key that hints must have delivered. Returns the
+    /// number of keys checked.
     pub(crate) fn check_owed(
         &self,
         plan: &Plan,

@@ -86,7 +86,7 @@ impl ReceiptWatch {
             None => false,
             Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::Modified(_)),
             Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
-            // Several other bugs forge acknowledgements, and exist to test other checkers.
+            // Several other planted bugs forge acknowledgments, and exist to test other checkers.
             Some(_) => return,
         };
         let write = match (write, outcome) {

@@ -1,13 +1,16 @@
-//! Invariant 8: a key whose writes have contexts shows exactly the causal maxima, none lost, none false.
+//! Invariant 8: a key written with causal contexts returns exactly the causally maximal values, with no lost
+//! and no false siblings.
 //!
-//! Judged by what clients have seen alone: which values a read showed, and so what a write with that read's context has
-//! replaced. Versions, dots and vectors are not looked at (only to find out what is left once a machine has lost rows).
+//! The check uses only client observations: the values that a read returned, and hence the values that a
+//! write with that read's context superseded. It inspects versions, dots and version vectors only to
+//! determine what survives after a machine has lost rows.
 //!
-//! - *None lost*: a read that must know a write shows it, unless a write has been asked for whose context showed it.
-//! - *None false*: a read that must know a write shows nothing that this write's context had shown, nor anything that
-//!   those had replaced before; nor does it show two values of which one has replaced the other.
-//! - What a read must know follows from levels that overlap, as for all other kinds of key (`held.rs`). What it must know
-//!   and does not show is gone, and stays gone.
+//! - *No lost siblings*: a read that must observe a write returns it, unless a client has requested a write
+//!   whose context covers it.
+//! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
+//!   directly or transitively. Nor does it return two values of which one superseded the other.
+//! - As for all other key kinds, quorum overlap determines what a read must observe (`held.rs`). A write that
+//!   it must observe but does not return is superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,37 +21,38 @@ use super::journal::last_word;
 use super::{Promised, Verdict, ensure};
 use crate::history::{Action, Operation};
 
-/// How many writes with a context are made to a key: every read copies what is known of them.
+/// The maximum number of writes with a context to one key, because every read copies the checker's state for
+/// them.
 const WRITES_MAX: usize = 400;
 
-/// What a read must know.
+/// The writes that a read must observe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SiblingFloor {
-    /// Writes and deletions, by their operations.
+    /// Writes and deletions, by operation tag.
     known: BTreeSet<u64>,
-    /// Writes that have been replaced.
+    /// Writes that have been superseded.
     gone: BTreeSet<u64>,
 }
 
-/// What has been seen of one key.
+/// The checker state of one key.
 pub(crate) struct SiblingWatch {
-    /// When each write that was ever asked for expires, if it does.
+    /// Every requested write, with its expiry if it has one.
     asked: BTreeMap<u64, Option<u64>>,
-    /// What each read has shown.
+    /// The writes that each read returned.
     shown: BTreeMap<u64, BTreeSet<u64>>,
-    /// What each write and deletion has replaced, directly or through others.
+    /// The writes that each write or deletion superseded, directly or transitively.
     past: BTreeMap<u64, BTreeSet<u64>>,
-    /// Writes that some write or deletion was asked to replace.
+    /// Writes that some requested write or deletion would supersede.
     replaced: BTreeSet<u64>,
-    /// At `h - 1`: what at least h replicas know.
+    /// Index `h - 1` holds the operations that at least h replicas have applied.
     by_holders: Vec<SiblingFloor>,
-    /// What was acknowledged in whatever way: the end must know it.
+    /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
-    /// What two nodes at least had stored when it was acknowledged.
+    /// Operations that at least two nodes had stored when they were acknowledged.
     durable: BTreeSet<u64>,
-    /// The same, but for what one of the two has lost since.
+    /// Like `durable`, minus the operations that one of the two nodes has since lost.
     held_twice: BTreeSet<u64>,
-    /// A write had to merge too many siblings: values may be lost.
+    /// Whether a write had to merge excess siblings, which may lose values.
     is_merged: bool,
 }
 
@@ -67,12 +71,12 @@ impl SiblingWatch {
         }
     }
 
-    /// Whether enough writes were made.
+    /// Whether the key has reached its limit of writes.
     pub(crate) fn is_full(&self) -> bool {
         self.past.len() >= WRITES_MAX
     }
 
-    /// A node takes an operation.
+    /// Records that a node has started an operation.
     pub(crate) fn begin(&mut self, operation: &Operation) {
         let tag = operation.tag.0;
         let from = match operation.action {
@@ -90,14 +94,14 @@ impl SiblingWatch {
         self.replaced.extend(shown);
     }
 
-    /// What a read that asks `needed` replicas must know.
+    /// The lower bound for a read of `needed` replicas.
     pub(crate) fn floor(&self, needed: usize) -> SiblingFloor {
         let holders = self.by_holders.len().checked_sub(needed);
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// A read has ended: could it show `record` at `wall`? `holders` replicas then hold what it shows, if that is a
-    /// promise.
+    /// Checks that a completed read may return `record` at time `wall`. If the read is a guarantee, `holders`
+    /// replicas now hold its result.
     pub(crate) fn read(
         &mut self,
         operation: &Operation,
@@ -109,7 +113,7 @@ impl SiblingWatch {
         let floor = operation.siblings.as_deref().cloned().unwrap_or_default();
         self.check(&shown, &floor).map_err(|what| format!("{what}\n{operation}"))?;
         if let Some(holders) = holders {
-            // What expires may be gone by one clock and not by another.
+            // An expiring value may have expired by one clock but not by another.
             let is_gone = |write: &&u64| !shown.contains(write) && !self.expires(write);
             let missing: Vec<u64> = floor.known.iter().filter(is_gone).copied().collect();
             for floor in self.by_holders.iter_mut().take(holders) {
@@ -121,7 +125,7 @@ impl SiblingWatch {
         Ok(())
     }
 
-    /// A write or a deletion was acknowledged: `holders` replicas know it.
+    /// Records that a write or deletion was acknowledged, and that `holders` replicas have applied it.
     pub(crate) fn acknowledge(&mut self, operation: &Operation, holders: usize) {
         let tag = operation.tag.0;
         if operation.is_tainted {
@@ -139,19 +143,20 @@ impl SiblingWatch {
         }
     }
 
-    /// A write had to merge siblings.
+    /// Records that a write had to merge siblings.
     pub(crate) fn merged(&mut self) {
         self.is_merged = true;
     }
 
-    /// The end: `record` is what a read at ALL shows.
+    /// Checks the final state. `record` is the result of a read at ALL.
     pub(crate) fn check_end(&self, record: &Record, wall: UnixMillis) -> Verdict {
         let shown = self.values(record, wall)?;
         let floor = SiblingFloor { known: self.acknowledged.clone(), gone: BTreeSet::new() };
         self.check(&shown, &floor)
     }
 
-    /// A replica has lost rows: replicas now hold what `records` say, all nodes what `anywhere` does.
+    /// Handles data loss on a replica. `records` is now the state of each replica, and `anywhere` that of
+    /// every node.
     pub(crate) fn rows_lost(
         &mut self,
         records: &[Record],
@@ -190,16 +195,17 @@ impl SiblingWatch {
         Ok(())
     }
 
-    /// Whether `record` comes of a state that knew the write or deletion `tag`.
+    /// Whether `record` derives from a state that included the write or deletion `tag`.
     fn knows(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
         if let Some(dot) = dots.get(&tag) {
             return record.sibling_state().set.seen().covers(*dot);
         }
-        // It was a deletion, or had expired when it was done: all it did was to replace.
+        // The operation was a deletion, or its value had already expired, so its only effect was to supersede
+        // other writes.
         self.past.get(&tag).is_some_and(|past| past.iter().all(|write| is_gone(record, *write, dots)))
     }
 
-    /// The writes whose values `record` shows.
+    /// The writes whose values are live in `record`.
     fn values(&self, record: &Record, wall: UnixMillis) -> Result<BTreeSet<u64>, String> {
         let mut shown = BTreeSet::new();
         for sibling in record.siblings(wall) {
@@ -211,14 +217,14 @@ impl SiblingWatch {
         Ok(shown)
     }
 
-    /// Whether a value goes by itself, or there is none.
+    /// Whether the operation's value has an expiry, or it wrote no value.
     fn expires(&self, write: &u64) -> bool {
         self.asked.get(write).is_none_or(Option::is_some)
     }
 
     fn check(&self, shown: &BTreeSet<u64>, floor: &SiblingFloor) -> Verdict {
         for write in floor.known.iter().filter(|write| !shown.contains(write)) {
-            // Deletions are not shown, and what expires goes by itself, on some node a little earlier.
+            // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
             ensure!(
                 self.replaced.contains(write) || self.expires(write) || self.is_merged,
                 "write #{write} is lost: nobody has replaced it, and shown are {shown:?}"
@@ -237,7 +243,7 @@ impl SiblingWatch {
     }
 }
 
-/// Whether `record` comes of a state that knew `write` to be replaced.
+/// Whether `record` derives from a state in which `write` was superseded.
 fn is_gone(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool {
     let state = record.sibling_state();
     dots.get(&write).is_some_and(|dot| {

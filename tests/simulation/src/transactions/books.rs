@@ -1,12 +1,16 @@
-//! What transactions must have done, and what must be seen of them.
+//! The invariants of the transaction workload.
 //!
-//! - **Whole**: a transfer stands in the ledgers of both its accounts, or in neither, and each balance is what its ledger makes it, with what
-//!   was deposited. Each job is on one list, and moved once from each.
-//! - **True**: what was acknowledged is seen by whatever begins later. What was refused is never seen.
-//! - **Never in part**: once a plain read has shown a transfer in one ledger, whatever begins later sees it in both.
-//! - **Unique**: no number of the sequence is drawn twice, by INCR or by a transaction, and none is lost or goes backward.
-//! - **In order**: nothing that was acknowledged lies between what a transaction has read of a mark and what it has written. (Strings alone:
-//!   of sums and sets nothing is lost by being overlooked.)
+//! - **Atomic**: a transfer is in the ledgers of both its accounts, or in neither. Each balance equals the
+//!   sum of its ledger and its deposits. Each job is on one list, and is moved at most once from each.
+//! - **Durable**: every later operation observes an acknowledged transaction. No operation observes a
+//!   rejected one.
+//! - **Never partially visible**: once a plain read has returned a transfer in one ledger, every later
+//!   operation observes it in both.
+//! - **Unique**: no sequence number is issued twice, by INCR or by a transaction. No increment is lost, and
+//!   the sequence never decreases.
+//! - **Serial**: no acknowledged write to a mark lies between the version that a transaction read and the
+//!   version that it wrote. (This applies only to strings: counters and sets merge concurrent writes without
+//!   loss.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +20,14 @@ use super::program::{ACCOUNTS, MARK_COUNT, Program, Seen, repeated};
 use crate::checkers::ensure;
 use crate::queue::Micros;
 
-/// How something has ended.
+/// The outcome of a transaction or command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It was acknowledged; a plain write has this version.
+    /// Acknowledged. Contains the version if it was a plain write.
     Done(Option<Version>),
-    /// Nothing was done.
+    /// Rejected without any effect.
     Refused,
-    /// It may have been done, or not.
+    /// The outcome is unknown.
     InDoubt,
 }
 
@@ -32,12 +36,13 @@ struct Entry {
     program: Program,
     begun_at: Micros,
     ended: Option<(Micros, End)>,
-    /// When a plain read first showed it, or could have.
+    /// When a plain read first returned it, or could have.
     shown_at: Option<Micros>,
 }
 
 impl Entry {
-    /// Whether whoever looked from `since` on must see it; `None`: it may be seen or not.
+    /// Whether a read that started at `since` must observe the entry (`true`) or must not (`false`). `None`
+    /// if either is valid.
     fn must_be_seen(&self, since: Micros) -> Option<bool> {
         match self.ended {
             Some((at, End::Done(_))) if at < since => Some(true),
@@ -56,16 +61,17 @@ impl Entry {
     }
 }
 
-/// Everything that was asked for.
+/// The record of all requested transactions and commands.
 #[derive(Debug, Default)]
 pub(crate) struct Books {
     entries: BTreeMap<u64, Entry>,
     jobs: usize,
     /// Jobs, and the lists that they were taken from.
     moved: BTreeSet<(u64, usize)>,
-    /// When each value of the sequence was seen, and whether by the operation that made it.
+    /// Each observed sequence value, with the time and whether the observing operation issued it.
     numbers: Vec<(Micros, i64, bool)>,
-    /// Of each mark what transactions have read and written, and the versions of acknowledged writes.
+    /// For each mark, the versions that transactions read and wrote, and the versions of acknowledged plain
+    /// writes.
     marks: [Marked; MARK_COUNT],
 }
 
@@ -87,7 +93,8 @@ impl Books {
         self.entries.insert(id, Entry { program, begun_at: now, ended: None, shown_at: None });
     }
 
-    /// `id` has ended `now`, having `seen` what it was committed on at `since`.
+    /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the observations
+    /// in `seen`.
     pub(super) fn end(
         &mut self,
         id: u64,
@@ -119,7 +126,7 @@ impl Books {
         self.judge(seen, (since, now))
     }
 
-    /// Judges the `ledger` of `account` that a plain read has shown, which began at `since` and ends `now`.
+    /// Checks the `ledger` of `account` that a plain read returned. The read ran from `since` to `now`.
     pub(super) fn judge_shown(
         &mut self,
         account: usize,
@@ -148,12 +155,12 @@ impl Books {
         undecided.filter_map(|(id, entry)| Some((*id, entry.other_account(account)?))).collect()
     }
 
-    /// A read at ONE could show transfer `id` before `now`.
+    /// Records that a read at ONE could have returned transfer `id` before `now`.
     pub(super) fn mark_visible(&mut self, id: u64, now: Micros) {
         self.entries.get_mut(&id).expect("the transfer has begun").shown_at.get_or_insert(now - 1);
     }
 
-    /// Judges the value of the sequence that `program` has read or made between `since` and `now`.
+    /// Checks the sequence value that `program` read or issued between `since` and `now`.
     fn judge_number(&mut self, program: Program, number: i64, (since, now): (Micros, Micros)) -> Verdict {
         let adds = || {
             self.entries.values().filter(|entry| matches!(entry.program, Program::Increment | Program::Bump))
@@ -181,12 +188,12 @@ impl Books {
         Ok(())
     }
 
-    /// Judges the value of the sequence when all is over.
+    /// Checks the final value of the sequence.
     pub(super) fn judge_last_number(&mut self, number: i64, now: Micros) -> Verdict {
         self.judge_number(Program::Glance, number, (now, now))
     }
 
-    /// Judges what was seen by somebody who looked at some moment of this time.
+    /// Checks a snapshot that was taken at some instant within `time`.
     pub(super) fn judge(&self, seen: &Seen, time: (Micros, Micros)) -> Verdict {
         if !seen.accounts.is_empty() {
             self.judge_accounts(seen, time)?;
@@ -248,8 +255,8 @@ impl Books {
         Ok(())
     }
 
-    /// Judges what is there in the end if both sides of a broken network went on: no element is lost that was acknowledged, and no
-    /// transfer is applied in part.
+    /// Checks the final state if both sides of a network partition kept serving: no acknowledged element is
+    /// lost, and no transfer is partially applied.
     pub(super) fn judge_kept(&self, seen: &Seen) -> Verdict {
         let jobs: BTreeSet<u64> = seen.lists.iter().flatten().copied().collect();
         for (id, entry) in &self.entries {
@@ -272,7 +279,7 @@ impl Books {
                     ensure!(jobs.contains(id), "job {id} is lost: {entry:?}");
                 }
                 Program::Transfer { from, to, .. } if !seen.accounts.is_empty() => {
-                    // The others have a string as their ledger, and the last one to write it wins.
+                    // The other accounts use a string as their ledger, which is last-write-wins.
                     for account in [from, to].into_iter().filter(|account| super::program::is_set(*account)) {
                         let is_there = seen.accounts[account].1.contains(id);
                         ensure!(is_there, "transfer {id} is lost from ledger {account}: {entry:?}");
@@ -284,7 +291,7 @@ impl Books {
         Ok(())
     }
 
-    /// No transaction has overlooked what was acknowledged.
+    /// Checks for lost updates: no transaction overwrote an acknowledged write that it had not read.
     pub(super) fn check_order(&self) -> Verdict {
         for (mark, Marked { changes, written }) in self.marks.iter().enumerate() {
             let all = changes.iter().map(|(_, after)| after).chain(written);

@@ -1,4 +1,4 @@
-//! What clients do.
+//! The transactions and single-key commands of the transaction workload.
 
 use std::collections::BTreeSet;
 
@@ -10,67 +10,67 @@ use gyre_storage::{KeyRef, Version, View};
 use crate::checkers::journal::{word, words};
 use crate::random::Random;
 
-/// Accounts, and for each a ledger: the names of all transfers that it has a part in.
+/// The number of accounts. Each has a ledger that lists the IDs of its transfers.
 pub(super) const ACCOUNTS: usize = 4;
 const LEDGERS: usize = ACCOUNTS;
-/// Lists that jobs go through.
+/// The key index of the first list that jobs move through.
 const LISTS: usize = LEDGERS + ACCOUNTS;
 const LIST_COUNT: usize = 3;
-/// Strings that everybody writes.
+/// The key index of the first mark: a string that all clients write.
 pub(super) const MARKS: usize = LISTS + LIST_COUNT;
 pub(super) const MARK_COUNT: usize = 2;
-/// A counter that clients draw numbers from.
+/// The key index of the counter that issues sequence numbers.
 const SEQUENCE: usize = MARKS + MARK_COUNT;
 pub(super) const KEYS: usize = SEQUENCE + 1;
-/// So many jobs there are.
+/// The maximum number of jobs.
 const JOBS_MAX: usize = 150;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Program {
-    /// Money goes from one account to another.
+    /// Transfers money from one account to another.
     Transfer { from: usize, to: usize, amount: i64 },
-    /// Looks at all accounts and ledgers.
+    /// Reads all accounts and ledgers.
     Audit,
     /// Moves a job from one list to the next.
     Move { from: usize },
-    /// Looks at all lists.
+    /// Reads all lists.
     Count,
     /// Writes all marks.
     Mark,
-    /// Reads the ledger of an account by itself.
+    /// Reads an account's ledger, outside a transaction.
     Peek { account: usize },
-    /// INCRBY of an account, by itself.
+    /// INCRBY of an account, outside a transaction.
     Deposit { account: usize, amount: i64 },
-    /// INCR of the sequence, by itself.
+    /// INCR of the sequence, outside a transaction.
     Increment,
     /// Increments the sequence by GET and SET, as a script does.
     Bump,
-    /// GET of the sequence, by itself.
+    /// GET of the sequence, outside a transaction.
     Glance,
-    /// RPUSH of a new job, by itself.
+    /// RPUSH of a new job, outside a transaction.
     Push,
-    /// SET of a mark, by itself.
+    /// SET of a mark, outside a transaction.
     Write { mark: usize },
 }
 
-/// What a transaction has seen.
+/// The observations of a transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Seen {
-    /// Of each account its balance, and the transfers in its ledger.
+    /// Each account's balance and the transfers in its ledger.
     pub(super) accounts: Vec<(i64, Vec<u64>)>,
-    /// The transfers in the one ledger that it has read.
+    /// The transfers in the single ledger that it read.
     pub(super) ledger: Vec<u64>,
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
-    /// The value of the sequence that it has read or made.
+    /// The sequence value that it read or issued.
     pub(super) number: Option<i64>,
     /// The job that it has moved.
     pub(super) moved: Option<u64>,
-    /// Of each mark the version that it has read, and the one that it has written.
+    /// For each mark, the version that it read and the version that it wrote.
     pub(super) marks: Vec<(Version, Version)>,
 }
 
-/// The name of a key: none of the plan's.
+/// The name of a key. It differs from all of the plan's keys.
 pub(super) fn name(key: usize) -> Vec<u8> {
     match key {
         0..LEDGERS => format!("account:{key}"),
@@ -82,7 +82,7 @@ pub(super) fn name(key: usize) -> Vec<u8> {
     .into_bytes()
 }
 
-/// What transaction `id` leaves in a ledger, a list or a mark.
+/// The value that transaction `id` writes to a ledger, a list or a mark.
 pub(super) fn value(id: u64) -> Vec<u8> {
     word(id).into_bytes()
 }
@@ -115,7 +115,7 @@ impl Program {
         self == Program::Bump || self.keys().len() > 1
     }
 
-    /// The keys that it reads or changes.
+    /// The keys that the program reads or writes.
     pub(super) fn keys(self) -> Vec<usize> {
         match self {
             Program::Transfer { from, to, .. } => vec![from, to, LEDGERS + from, LEDGERS + to],
@@ -131,7 +131,8 @@ impl Program {
         }
     }
 
-    /// What is asked for by itself; `None` is a plain write of `value`.
+    /// The read-modify-write of a single-key command, or `None` if it is a plain read or a plain write of
+    /// `value`.
     pub(super) fn single<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Modify<'a>> {
         match self {
             Program::Deposit { amount, .. } => Some(Modify::Add { delta: amount }),
@@ -144,7 +145,7 @@ impl Program {
         }
     }
 
-    /// Does it, as transaction `id`, to what `draft` has read.
+    /// Runs the program as transaction `id` on the records in `draft`.
     pub(super) fn run(self, id: u64, draft: &mut Draft, around: &Around<'_>) -> Seen {
         let mut seen = Seen::default();
         match self {
@@ -201,7 +202,7 @@ fn set(draft: &mut Draft, key: usize, value: &[u8], around: &Around<'_>) {
     change(draft, key, &Modify::Set { value, form: None, condition, expiry, get: false }, around);
 }
 
-/// What one command on a collection answers.
+/// Runs one command on a collection and returns its reply.
 fn command(
     draft: &mut Draft,
     key: usize,
@@ -217,7 +218,7 @@ fn command(
     }
 }
 
-/// The operations that the strings of `answer` name.
+/// The operation tags in the strings of `answer`.
 fn array(answer: Option<Answer>) -> Vec<u64> {
     let (Some(Answer::Array(members)) | Some(Answer::Set(members))) = answer else { return Vec::new() };
     let name = |member| if let Answer::Bytes(bytes) = member { words(&bytes).first().copied() } else { None };
@@ -265,7 +266,7 @@ fn ledger(draft: &mut Draft, account: usize, around: &Around<'_>) -> Vec<u64> {
     text.map_or_else(Vec::new, |text| words(&text))
 }
 
-/// Those that stand more than once among `ids`.
+/// The IDs that occur more than once in `ids`.
 pub(super) fn repeated(ids: impl Iterator<Item = u64>) -> BTreeSet<u64> {
     let mut known = BTreeSet::new();
     ids.filter(|id| !known.insert(*id)).collect()
