@@ -66,11 +66,14 @@ pub(crate) fn add(key: &mut Draft, members: &[(f64, &[u8])], options: Options) -
     let (mut added, mut updated, mut last) = (0, 0, Answer::Nil);
     for &(score, name) in members {
         let old = key.score(name);
+        if nx && old.is_some() {
+            continue;
+        }
         let score = if incr { old.unwrap_or(0.0) + score } else { score };
         if score.is_nan() {
             return Err(Refusal::text("ERR resulting score is not a number (NaN)"));
         }
-        let is_skipped = old.map_or(xx, |old| nx || gt && score <= old || lt && score >= old);
+        let is_skipped = old.map_or(xx, |old| gt && score <= old || lt && score >= old);
         if is_skipped {
             continue;
         }
