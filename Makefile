@@ -76,7 +76,7 @@ unit:
 	$(WITH_ROCKSDB) cargo test --workspace --bench parse
 
 simulate: ## a whole cluster under virtual time, seed after seed (SEEDS=1000 FROM=0 NODES=5 HOURS=4; see docs/simulation.md)
-	cargo run -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
+	cargo run --profile simulation -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
 		$(if $(SIMULATED_NODES),--nodes $(SIMULATED_NODES)) $(if $(HOURS),--hours $(HOURS))
 
 fuzz: deps ## any bytes to all that reads them, any command to a cluster; an hour each (FUZZ_SECONDS=3600 ONLY="request commands")
