@@ -130,6 +130,7 @@ impl Node {
             // rejoins empty has only the topology.
             store.set_horizons(&topology.horizons_by_database())?;
         }
+        std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
         let clock = HybridClock::new(config.max_clock_drift_ms);
         clock.set_settled(false);
         clock.raise_to(store.clock_mark());

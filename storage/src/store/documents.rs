@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::Store;
 use crate::batch::Batch;
@@ -9,7 +10,7 @@ use crate::engine::Advance;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::options::FsyncPolicy;
-use crate::version::Hlc;
+use crate::version::{Hlc, UnixMillis};
 
 pub(super) const META_CLOCK_MARK: &str = "storage.clock_mark";
 /// Prefix of the callers' record names, so that they cannot collide with the store's own.
@@ -120,6 +121,16 @@ impl Store {
     /// clock.
     pub fn clock_mark(&self) -> Hlc {
         Hlc(self.clock_mark.load(Ordering::Acquire))
+    }
+
+    /// How long a process that has opened this store at `now` must wait before it contacts its peers: at most
+    /// 400 ms.
+    ///
+    /// Its hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still be in the
+    /// future. That lead would spread through the cluster and add to the clock skew, until healthy nodes reject
+    /// each other's messages. CockroachDB waits at startup for a similar reason.
+    pub fn startup_delay(&self, now: UnixMillis) -> Duration {
+        Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
     }
 
     /// Moves the clock mark ahead of `hlc` if it is behind. Later writes follow it in the log, so no row can

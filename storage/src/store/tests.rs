@@ -290,3 +290,13 @@ fn readers_of_a_sparse_string_do_not_leave_it_assembled_in_the_cache() {
     assert!(first != second && second != third);
     assert_eq!(records[0].assembled_bytes(), 1_000 * crate::CHUNK_BYTES + 1);
 }
+
+#[test]
+fn a_quick_restart_waits_until_the_clock_mark_is_no_longer_ahead() {
+    let store = Store::in_memory();
+    assert!(store.startup_delay(UnixMillis(1_000)).is_zero());
+    store.persist_clock(Hlc::from_millis(1_000)).unwrap();
+    let delay_ms = |now_ms| store.startup_delay(UnixMillis(now_ms)).as_millis();
+    assert_eq!([delay_ms(1_100), delay_ms(1_400)], [300, 0]);
+    assert_eq!(delay_ms(5), 400, "a wall clock that was set back does not prolong the wait");
+}

@@ -21,7 +21,7 @@ use gyre_cluster::tracking::Copies;
 use gyre_cluster::transaction::Intent;
 use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::key::murmur3_128;
-use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions};
+use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions, UnixMillis};
 
 use crate::clock::WallClock;
 use crate::commit::Pending;
@@ -57,6 +57,8 @@ pub(crate) struct Node {
     /// Its latest incarnation, as the other nodes know it from the topology document.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
+    /// The end of the [startup delay](Store::startup_delay) of a process that is about to start.
+    starts_at: Option<Micros>,
     pub(crate) is_paused: bool,
     /// Whether the world has detected that the store is poisoned.
     pub(crate) is_noticed: bool,
@@ -147,6 +149,7 @@ impl Node {
             boot: 0,
             incarnation: 0,
             process: None,
+            starts_at: None,
             is_paused: false,
             is_noticed: false,
             backlog: Vec::new(),
@@ -160,9 +163,23 @@ impl Node {
         self.process.is_some() && !self.is_paused
     }
 
+    /// Whether the start is postponed by the [startup delay](Store::startup_delay). It is then scheduled again.
+    fn is_delayed(&mut self, env: &mut Env, store: &Store) -> bool {
+        let now = env.queue.now();
+        if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockMarkForgotten) {
+            let delay = store.startup_delay(UnixMillis(self.clock.read_us(now) / MS));
+            self.starts_at = Some(now + delay.as_micros() as Micros);
+        }
+        self.starts_at = self.starts_at.filter(|&at| at > now);
+        self.starts_at.inspect(|&at| env.queue.at(at, Event::Fault(FaultEvent::Start(self.index)))).is_some()
+    }
+
     /// Starts the process. Returns `false` if a disk failure prevents it.
     pub(crate) fn start(&mut self, env: &mut Env) -> bool {
         let Ok(store) = Store::open_memory(&self.disk, &self.options).map(Arc::new) else { return false };
+        if self.is_delayed(env, &store) {
+            return true;
+        }
         let Some((incarnation, own_count)) = next_incarnation(&store, self.incarnation) else { return false };
         self.boot += 1;
         self.incarnation = incarnation;
