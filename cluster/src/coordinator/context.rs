@@ -17,7 +17,6 @@ use crate::actor::Actor;
 use crate::clock::HybridClock;
 use crate::gossip::StoreState;
 use crate::latency::Latency;
-use crate::level::Consistency;
 use crate::level::{Level, Quorum};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -166,11 +165,7 @@ impl Environment {
     /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes of this node.
     /// Under the same writer ID, an increment would overwrite their sum, and a trim watermark would remove their elements.
     fn outage_salt(&self, slot: Slot) -> u64 {
-        if self.peers.is_complete {
-            return 0;
-        }
-        let replicas = self.replicas_of(slot);
-        if replicas.quorum(Consistency::Quorum).is_met_with(replicas.live_owners()) {
+        if self.peers.is_complete || self.replicas_of(slot).has_live_majority() {
             return 0;
         }
         (self.config.liveness_changes.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)

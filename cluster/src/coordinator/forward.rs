@@ -13,6 +13,7 @@ use super::context::{Context, Environment};
 use super::kept::ModifyBuf;
 use super::lead::{Failover, Former};
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
+use super::replicas::Replicas;
 use super::shell::Shell;
 use crate::level::Consistency;
 use crate::message::{Levels, Message, Reason, RequestId};
@@ -45,6 +46,8 @@ pub(crate) struct Forwarder {
     pub(crate) deadline: UnixMillis,
     /// When the RMW was requested, by the forwarder's clock.
     pub(crate) asked_at: Hlc,
+    /// Whether the forwarder repeats the RMW on another replica if this node becomes unresponsive.
+    pub(crate) may_fail_over: bool,
 }
 
 /// An RMW that runs on another node.
@@ -56,6 +59,8 @@ pub(crate) struct ForwardOp {
     asked_at: Hlc,
     /// The request, retained if it may be retried on another node.
     pub(crate) kept: Option<(ModifyBuf, Levels)>,
+    /// Whether the primary was told that the RMW may fail over.
+    pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
     may_be_done: bool,
     /// The receipt that came with the primary's reply.
@@ -69,13 +74,17 @@ impl ForwardOp {
         primary: NodeId,
         needed: usize,
         asked_at: Hlc,
-        (modify, levels): (&Modify<'_>, Levels),
+        (modify, levels, replicas): (&Modify<'_>, Levels, &Replicas),
         former: Former,
     ) -> ForwardOp {
         let is_kept = former == Former::Nobody && modify.value_len() <= KEPT_BYTES_MAX;
         let kept = is_kept.then(|| (ModifyBuf::of(modify), levels));
         let may_be_done = matches!(former, Former::Silent(_));
-        ForwardOp { primary, needed, asked_at, kept, may_be_done, receipt: None }
+        // The next primary must be able to determine whether the RMW was applied, which takes a compare-and-set.
+        let may_fail_over = kept.as_ref().is_some_and(|(modify, _)| modify.may_fail_over())
+            && levels.read.min(levels.write) >= Consistency::Quorum
+            && replicas.has_live_majority();
+        ForwardOp { primary, needed, asked_at, kept, may_fail_over, may_be_done, receipt: None }
     }
 
     /// Fails the operation after the current primary has rejected it for `reason`.
@@ -87,12 +96,8 @@ impl ForwardOp {
         }
     }
 
-    /// Whether primary failover is possible, which requires that the replicas can determine whether the RMW
-    /// was applied.
     fn may_be_taken_over(&self) -> bool {
-        self.kept.as_ref().is_some_and(|(modify, levels)| {
-            modify.may_fail_over() && levels.read.min(levels.write) >= Consistency::Quorum
-        })
+        self.may_fail_over && self.kept.is_some()
     }
 }
 

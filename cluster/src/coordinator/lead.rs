@@ -10,6 +10,9 @@
 //! 2. It reads the key. If no row is newer than the request, the old primary has not applied the RMW and
 //!    never will, so the new primary applies it. Otherwise the client learns that the outcome is unknown
 //!    ([`Failure::Timeout`]).
+//!
+//! The coordinator announces whether it may fail over. A primary that would need fallbacks declines such a
+//! request, because they can be neither fenced nor read by the new primary.
 
 use gyre_storage::{Hlc, KeyRef, Sample};
 
@@ -123,12 +126,21 @@ impl Coordinator {
             let (request, deadline) = (op.request(0), forward::deadline(&self.env, now, modify));
             let asked_at = taken_over.map_or_else(|| self.env.asked_at(now), |failover| failover.asked_at);
             let former_primary = taken_over.map(|failover| failover.former_primary);
-            let message =
-                Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify: *modify };
+            let needed = replicas.quorum(levels.write).needed();
+            let forward = ForwardOp::new(primary, needed, asked_at, (modify, levels, &replicas), former);
+            let may_fail_over = forward.may_fail_over;
+            let message = Message::Modify {
+                request,
+                key,
+                deadline,
+                asked_at,
+                former_primary,
+                may_fail_over,
+                levels,
+                modify: *modify,
+            };
             if Context::new(&mut self.env, shell, now, op, key).send(primary, &message) {
                 self.env.statistics.forwarded += 1;
-                let needed = replicas.quorum(levels.write).needed();
-                let forward = ForwardOp::new(primary, needed, asked_at, (modify, levels), former);
                 let deadline = self.env.timers.forwards.begin(now.mono, op);
                 return self.operations.insert(op, key, origin, deadline, AnyOperation::Forward(forward));
             }

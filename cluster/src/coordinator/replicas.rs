@@ -212,6 +212,11 @@ impl Replicas {
         self.all() & !(self.absent | self.stand_ins)
     }
 
+    /// Whether the live owners form a majority without fallbacks.
+    pub(crate) fn has_live_majority(&self) -> bool {
+        self.quorum(Consistency::Quorum).is_met_with(self.live_owners())
+    }
+
     /// The mask of the positions with a live contact, either the owner or a fallback.
     pub(crate) fn live_contacts(&self) -> u8 {
         self.all() & (!self.absent | self.stand_ins)

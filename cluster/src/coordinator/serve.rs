@@ -72,12 +72,23 @@ impl Coordinator {
                 self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level);
             }
             Message::TakeOver { key_hash, asked_at } => shell.take_over(key_hash, asked_at),
-            Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify } => {
+            Message::Modify {
+                request,
+                key,
+                deadline,
+                asked_at,
+                former_primary,
+                may_fail_over,
+                levels,
+                modify,
+            } => {
                 let replicas = self.env.led_here(key, &modify, levels).filter(|_| now.wall <= deadline);
+                // A row that only fallbacks store is invisible to the next primary, which would repeat the RMW.
+                let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
                 };
-                let forwarder = Some(Forwarder { node: from, deadline, asked_at });
+                let forwarder = Some(Forwarder { node: from, deadline, asked_at, may_fail_over });
                 let taken_over = former_primary.map(|former_primary| Failover { former_primary, asked_at });
                 let origin = Origin::Peer { link, request };
                 let modify = (&modify, levels, replicas);

@@ -120,11 +120,21 @@ impl<'a> Reader<'a> {
                 let (request, deadline) = (self.request()?, UnixMillis(self.u64()?));
                 let asked_at = Hlc(self.u64()?);
                 let former_primary = Some(NodeId(self.u64()?)).filter(|node| node.0 != 0);
+                let may_fail_over = self.bool()?;
                 let (read, write) = (self.consistency()?, self.level()?);
                 let levels = Levels { read, write: write.consistency, quorums: write.quorums };
                 let key = self.key()?;
                 let modify = Modify::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
-                Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify }
+                Message::Modify {
+                    request,
+                    key,
+                    deadline,
+                    asked_at,
+                    former_primary,
+                    may_fail_over,
+                    levels,
+                    modify,
+                }
             }
             kind::MODIFIED => Message::Modified {
                 request: self.request()?,

@@ -67,11 +67,21 @@ impl Message<'_> {
                 put_kind(out, kind::REPAIR, *request);
                 put_key(out, key);
             }
-            Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify } => {
+            Message::Modify {
+                request,
+                key,
+                deadline,
+                asked_at,
+                former_primary,
+                may_fail_over,
+                levels,
+                modify,
+            } => {
                 put_kind(out, kind::MODIFY, *request);
                 put_u64(out, deadline.0);
                 put_u64(out, asked_at.0);
                 put_u64(out, former_primary.map_or(0, |node| node.0));
+                out.push(u8::from(*may_fail_over));
                 out.push(levels.read.to_byte());
                 out.push(levels.writing().to_byte());
                 put_key(out, key);

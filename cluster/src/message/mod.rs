@@ -14,7 +14,7 @@
 //! | 5 | Found | request, record |
 //! | 6 | Digested | request, digest |
 //! | 7 | Repair | request, key, record |
-//! | 8 | Modify | request, deadline, request time, former primary or 0, read level, write level and mode, key, modify |
+//! | 8 | Modify | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, modify |
 //! | 9 | Modified | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
 //! | 10 | Failed | request, reason, needed, alive or acked |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
@@ -298,6 +298,8 @@ pub enum Message<'a> {
         asked_at: Hlc,
         /// After a failover, the unresponsive previous primary, which may have executed the command.
         former_primary: Option<NodeId>,
+        /// Whether the sender repeats the RMW on another replica if the receiver becomes unresponsive.
+        may_fail_over: bool,
         /// The levels of its read and its write.
         levels: Levels,
         modify: Modify<'a>,

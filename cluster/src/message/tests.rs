@@ -133,6 +133,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 deadline: UnixMillis(*number),
                 asked_at: Hlc(*id),
                 former_primary: expiry.is_none().then_some(NodeId(7)),
+                may_fail_over: expiry.is_some(),
                 levels,
                 modify: Modify::Append { value, bytes_max: 100 },
             }
@@ -217,7 +218,16 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 false => Modify::DeleteSiblings { context: &context },
             };
             let (deadline, asked_at) = (UnixMillis(0), Hlc(*number));
-            Message::Modify { request, key, deadline, asked_at, former_primary: None, levels, modify }
+            Message::Modify {
+                request,
+                key,
+                deadline,
+                asked_at,
+                former_primary: None,
+                may_fail_over: true,
+                levels,
+                modify,
+            }
         }
         34 if *choice => Message::Run { request, bytes: value },
         34 => Message::Prepare { request, bytes: &context },

@@ -127,12 +127,29 @@ impl Shell for SimShell<'_> {
         let distorted;
         let message = match (message, self.env.mutation) {
             (
-                &Message::Modify { request, key, asked_at, former_primary, levels, modify, .. },
+                &Message::Modify {
+                    request,
+                    key,
+                    asked_at,
+                    former_primary,
+                    may_fail_over,
+                    levels,
+                    modify,
+                    ..
+                },
                 Some(Mutation::DeadlineIgnored),
             ) => {
                 let deadline = UnixMillis(u64::MAX);
-                distorted =
-                    Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
+                distorted = Message::Modify {
+                    request,
+                    key,
+                    deadline,
+                    asked_at,
+                    former_primary,
+                    may_fail_over,
+                    levels,
+                    modify,
+                };
                 &distorted
             }
             (
@@ -144,12 +161,21 @@ impl Shell for SimShell<'_> {
                     levels,
                     modify,
                     former_primary: Some(_),
+                    may_fail_over,
                 },
                 Some(Mutation::TakenOverDone),
             ) => {
                 let former_primary = None;
-                distorted =
-                    Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
+                distorted = Message::Modify {
+                    request,
+                    key,
+                    deadline,
+                    asked_at,
+                    former_primary,
+                    may_fail_over,
+                    levels,
+                    modify,
+                };
                 &distorted
             }
             (&Message::Change { request, holds: false, row, .. }, Some(Mutation::ApartIgnored)) => {

@@ -1,8 +1,6 @@
 //! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `lead` for
 //! the protocol.
 
-use std::time::Duration;
-
 use gyre_storage::{Cell, Hlc, Record};
 
 use super::ModifyOp;
@@ -11,7 +9,6 @@ use crate::coordinator::context::Context;
 use crate::coordinator::forward::Forwarder;
 use crate::coordinator::lead::Failover;
 use crate::coordinator::operation::Action;
-use crate::level::Consistency;
 use crate::message::Message;
 use crate::outcome::Failure;
 
@@ -60,20 +57,12 @@ impl ModifyOp {
 
     /// When the RMW was forwarded to this node, if this is its first attempt and it may still fail over.
     pub(super) fn asked_first_at(&self) -> Option<Hlc> {
-        let forwarders =
-            self.forwarders().filter(|_| self.taken_over.is_none() && self.modify.may_fail_over());
+        let forwarders = self.forwarders().filter(|forwarder| forwarder.may_fail_over);
         forwarders.map(|forwarder| forwarder.asked_at).min()
     }
 
-    /// Whether the RMW has failed over to another replica. Without a compare-and-set no acceptor would report
-    /// that, so failover is assumed before the forwarder's [stall
-    /// timeout](super::CoordinatorConfig::stall_timeout) can expire.
-    pub(super) fn is_taken_over(&self, cx: &Context<'_>) -> bool {
-        let Some(asked_at) = self.asked_first_at() else { return false };
-        let may_be_taken_over = self.levels.read.min(self.levels.write) >= Consistency::Quorum;
-        let waited = Duration::from_millis(cx.now.wall.0.saturating_sub(asked_at.millis()));
-        let is_late = waited > cx.env.config.stall_timeout / 2;
-        cx.shell.is_taken_over(cx.key.hash64(), asked_at)
-            || self.acceptors.is_none() && may_be_taken_over && is_late
+    /// Whether the RMW has failed over to another replica.
+    fn is_taken_over(&self, cx: &Context<'_>) -> bool {
+        self.asked_first_at().is_some_and(|asked_at| cx.shell.is_taken_over(cx.key.hash64(), asked_at))
     }
 }

@@ -28,7 +28,9 @@ use std::time::Duration;
 
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, UnixMillis, Version};
 
+use super::forward::ForwardOp;
 use super::keepers::Keepers;
+use super::lead::Former;
 use super::{
     Claim, Coordinator, CoordinatorConfig, LinkId, Lock, LockedKey, OpId, Shell, Tag, Ticket, Wanted,
 };
@@ -292,7 +294,19 @@ impl Bench {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, asked_at, levels) = (FORWARDED, ASKED_AT, levels.into());
         let former_primary = is_taken_over.then_some(NodeId(3));
-        let message = Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
+        let (replicas, _) = self.core.env.places(key, &modify, levels);
+        let forward = ForwardOp::new(NodeId(1), 2, asked_at, (&modify, levels, &replicas), Former::Nobody);
+        let may_fail_over = forward.may_fail_over && !is_taken_over;
+        let message = Message::Modify {
+            request,
+            key,
+            deadline,
+            asked_at,
+            former_primary,
+            may_fail_over,
+            levels,
+            modify,
+        };
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 

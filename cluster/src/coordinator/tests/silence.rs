@@ -183,7 +183,16 @@ fn forwarded(bench: &mut Bench, request: u64, deadline: UnixMillis) {
     let key = KeyRef::new(0, name.as_bytes());
     let (request, levels) = (RequestId(request), (ONE, ONE).into());
     let (asked_at, former_primary, modify) = (ASKED_AT, None, Modify::Add { delta: 1 });
-    let message = Message::Modify { request, key, deadline, asked_at, former_primary, levels, modify };
+    let message = Message::Modify {
+        request,
+        key,
+        deadline,
+        asked_at,
+        former_primary,
+        may_fail_over: false,
+        levels,
+        modify,
+    };
     bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, message);
 }
 

@@ -187,3 +187,25 @@ fn a_leader_that_wakes_up_leaves_to_the_other_what_that_has_taken_over() {
     assert_eq!(bench.responses(), [Message::Failed { request: FORWARDED, reason }]);
     assert!(bench.shell.sent.is_empty() && bench.shell.locks.is_empty());
 }
+
+#[test]
+fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
+    let mut bench = Bench::with(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
+    bench.replicas.clone()[1..].iter().for_each(|replica| bench.down(replica.0));
+    let name = bench.key.clone();
+    let forwarded = |may_fail_over, deadline| Message::Modify {
+        request: FORWARDED,
+        key: gyre_storage::KeyRef::new(0, name.as_bytes()),
+        deadline,
+        asked_at: ASKED_AT,
+        former_primary: None,
+        may_fail_over,
+        levels: (QUORUM, QUORUM).into(),
+        modify: APPEND,
+    };
+    bench.receive_from(6, forwarded(true, bench.now.wall));
+    assert_eq!(bench.responses(), [Message::Failed { request: FORWARDED, reason: Reason::NotReplica }]);
+    assert!(bench.shell.sent.is_empty());
+    bench.receive_from(6, forwarded(false, bench.now.wall));
+    assert!(bench.responses().len() == 1 && !bench.shell.sent.is_empty(), "it uses fallbacks");
+}
