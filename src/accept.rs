@@ -83,9 +83,10 @@ fn accept_clients(
     let mut workers = (1..node.mailboxes.len()).cycle();
     let deal = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = workers.next() else { return };
-        let hand_over = to_worker(node, worker, |worker, stream| worker.clients().accept(worker, stream));
-        let greeting = greeter.as_ref().map_or(0, Greeter::under_way);
-        match (refusal(node, &shared, greeting, &stream), &greeter) {
+        let (refusal, permit) = (refusal(node, &shared, &stream), shared.clients.permit());
+        let hand_over =
+            to_worker(node, worker, |worker, stream| worker.clients().accept(worker, stream, permit));
+        match (refusal, &greeter) {
             (None, None) => hand_over(Moving::Plain(stream)),
             (None, Some(greeter)) => greeter.greet(stream, None, hand_over),
             (Some(text), None) => {
@@ -213,15 +214,14 @@ fn accept(
     }
 }
 
-/// Returns the error with which to reject a new client, if any. `greeting` is the number of TLS handshakes in
-/// progress, which count toward `maxclients`.
-fn refusal(node: &Node, shared: &Shared, greeting: usize, stream: &TcpStream) -> Option<&'static str> {
+/// Returns the error with which to reject a new client, if any.
+fn refusal(node: &Node, shared: &Shared, stream: &TcpStream) -> Option<&'static str> {
     let config = node.config.load();
     // A socket without a peer address is already disconnected.
     let is_stranger = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
     let refusal = if is_stranger {
         PROTECTED_MODE_TEXT
-    } else if shared.clients.len() + greeting >= config.maxclients {
+    } else if shared.clients.permits_in_use() >= config.maxclients {
         TOO_MANY_CLIENTS_TEXT
     } else {
         return None;

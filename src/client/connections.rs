@@ -36,7 +36,7 @@ use crate::client::tracking::{self, Tracking};
 use crate::client::transaction::Groups;
 use crate::config::Config;
 use crate::net::Moving;
-use crate::worker::clients::{Asker, Clients, Exposition};
+use crate::worker::clients::{Asker, ClientPermit, Clients, Exposition};
 use crate::worker::shell::Pace;
 use crate::worker::{Turn, Worker};
 
@@ -170,7 +170,12 @@ impl Connections {
         }
     }
 
-    fn try_accept(self: &Rc<Self>, worker: &Rc<Worker>, stream: Moving) -> std::io::Result<()> {
+    fn try_accept(
+        self: &Rc<Self>,
+        worker: &Rc<Worker>,
+        stream: Moving,
+        permit: ClientPermit,
+    ) -> std::io::Result<()> {
         let stream = stream.arrive()?;
         let (address, local_address) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
         let descriptor = stream.socket().as_raw_fd();
@@ -184,7 +189,7 @@ impl Connections {
         let (read, write) = stream.split();
         let connection = self.places.borrow_mut().add(|place, first_sequence| {
             entry.connect(tracking::reader_of(worker.index, place, settings.id));
-            let session = Session::new(place, first_sequence, settings, entry, Rc::clone(self));
+            let session = Session::new(place, first_sequence, settings, entry, permit, Rc::clone(self));
             Connection::new(place, session, write)
         });
         spawn_local(serve(Rc::clone(worker), connection, read));
@@ -230,8 +235,8 @@ impl Clients for Connections {
         }
     }
 
-    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving) {
-        if let Err(error) = self.try_accept(worker, stream) {
+    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit) {
+        if let Err(error) = self.try_accept(worker, stream, permit) {
             tracing::debug!(%error, "a client is gone before it was served");
         }
     }

@@ -16,6 +16,10 @@ pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node
 
 /// What an entry of a read set takes besides the key's name and record.
 const READ_ENTRY_BYTES: usize = 256;
+/// The part of a key name beyond this length counts [`LONG_NAME_WEIGHT`] more times. A commit copies a name into its
+/// messages, intents, rows, index blocks and hints, and unlike a long value, all of that happens on the event loop.
+const SHORT_NAME_BYTES: usize = 1 << 10;
+const LONG_NAME_WEIGHT: usize = 32;
 
 /// The memory that one command or one transaction holds. Dropping it returns that memory to the budget.
 #[derive(Default)]
@@ -89,7 +93,8 @@ impl Footprint {
             // One key may be larger than the budget, and must stay usable.
             usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
         }
-        usage.read_bytes += READ_ENTRY_BYTES + key.key.len();
+        let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES);
+        usage.read_bytes += READ_ENTRY_BYTES + key.key.len() + LONG_NAME_WEIGHT * long_name_bytes;
         usage.reserve(cx)
     }
 }

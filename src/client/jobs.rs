@@ -38,6 +38,9 @@ const UNKNOWN_END: CommandError = CommandError::Cluster(Failure::Timeout { neede
 /// How often whoever waits for a long job hears that it goes on.
 const SIGN_EVERY: Duration = Duration::from_millis(500);
 
+/// The memory that an argument takes besides its bytes, in all copies that a job makes of it.
+const ARGUMENT_BYTES: usize = 64;
+
 /// The clocks of nodes differ by less.
 const CLOCKS_DIFFER_MS: u64 = 2_000;
 
@@ -149,6 +152,13 @@ impl Job {
             let (index, _) = table::resolve(args).ok()?.keys(args).next()?;
             Some(KeyRef::new(self.db, args.arg(index)))
         })
+    }
+
+    /// An estimate of the memory that its arguments take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let arguments =
+            self.commands.iter().map(|command| command.args().bytes() + ARGUMENT_BYTES * command.len());
+        arguments.chain(self.watched.iter().map(|watched| watched.key.len() + ARGUMENT_BYTES)).sum()
     }
 
     /// Whether one of its commands runs a script or a function.

@@ -34,6 +34,7 @@ use crate::client::render::Render;
 use crate::client::settings::{Multi, ReplyMode, SessionSettings};
 use crate::client::table::{self, Command, Run};
 use crate::client::tracking;
+use crate::worker::clients::ClientPermit;
 use crate::worker::room::LONG_REQUEST_BYTES;
 use crate::worker::{Turn, tag_of};
 
@@ -54,6 +55,8 @@ pub struct Session {
     pub settings: SessionSettings,
     /// What other workers see of it.
     pub entry: Arc<ClientEntry>,
+    /// Shared with each of its commands that runs as a task.
+    permit: Rc<ClientPermit>,
     /// Those of its worker, its own among them.
     pub connections: Rc<Connections>,
     /// Bytes read and not yet taken.
@@ -121,6 +124,7 @@ impl Session {
         first_sequence: u32,
         settings: SessionSettings,
         entry: Arc<ClientEntry>,
+        permit: ClientPermit,
         connections: Rc<Connections>,
     ) -> Session {
         let budget = &connections.shared.request_memory;
@@ -130,6 +134,7 @@ impl Session {
             index,
             settings,
             entry,
+            permit: Rc::new(permit),
             connections,
             buffer: BytesMut::new(),
             parser: Parser::new(),
@@ -492,7 +497,9 @@ impl Session {
             self.settings.tracking.as_mut().is_some_and(|tracking| tracking.keeps(command, sequence));
         let (worker, connections) = (Rc::clone(turn.worker), Rc::clone(&self.connections));
         let cx = Context::new(worker, connections, self.index, &self.settings, is_kept);
+        let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
+            let _permit = permit;
             if is_one_of_many {
                 let job = Rc::new(Job::of(&cx, resp, arguments));
                 let reply = Box::pin(job.submit(&cx)).await;

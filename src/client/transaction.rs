@@ -265,6 +265,8 @@ pub struct Member {
     told: Option<oneshot::Sender<Reply>>,
     /// What it is answered, if it does nothing any more.
     killed: Option<Reply>,
+    /// Its arguments count against the memory budget while it waits for another group.
+    queued: Cell<Footprint>,
 }
 
 /// Does `job` on this node: its reply is true once all that it has written is where it belongs.
@@ -287,7 +289,12 @@ pub async fn run(cx: &Context, job: &Rc<Job>) -> Reply {
     let (told, reply) = oneshot::channel();
     let is_led = groups.borrow().contains_key(&first);
     if is_led {
-        groups.borrow_mut().entry(first).or_default().push(Member { told: Some(told), ..member });
+        let queued = Footprint::default();
+        if let Err(error) = queued.add_value(cx, job.memory_bytes()) {
+            return error.into();
+        }
+        let member = Member { told: Some(told), queued: Cell::new(queued), ..member };
+        groups.borrow_mut().entry(first).or_default().push(member);
         return reply.await.unwrap_or(Reply::Null);
     }
     groups.borrow_mut().insert(first, Vec::new());
@@ -342,10 +349,11 @@ async fn lead(groups: &Groups, first: GroupKey, mut members: Vec<Member>) -> Rep
 
 impl Member {
     fn new(cx: &Context, job: &Rc<Job>) -> Member {
-        Member { cx: cx.copy(), job: Rc::clone(job), told: None, killed: None }
+        Member { cx: cx.copy(), job: Rc::clone(job), told: None, killed: None, queued: Cell::default() }
     }
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
+        drop(self.queued.take());
         // What an earlier run has changed does not count.
         transaction.changed.replace(self.job.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
         match &self.killed {

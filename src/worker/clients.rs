@@ -18,6 +18,21 @@ use crate::config::Config;
 use crate::net::Moving;
 use crate::worker::{Turn, Worker};
 
+/// One of the `maxclients` connections that a node admits.
+///
+/// It is held from `accept` until the socket is closed and the last command has ended. Otherwise clients that
+/// disconnect while their commands wait could accumulate file descriptors and memory without limit.
+pub struct ClientPermit {
+    _counted: Arc<()>,
+}
+
+impl ClientPermit {
+    /// A permit that counts as one reference to `counter`.
+    pub fn new(counter: &Arc<()>) -> ClientPermit {
+        ClientPermit { _counted: Arc::clone(counter) }
+    }
+}
+
 /// Renders the node's metrics.
 pub type Exposition = Arc<dyn Fn() -> String + Send + Sync>;
 
@@ -35,7 +50,7 @@ pub trait Clients {
     fn begin(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Takes ownership of a new RESP connection.
-    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving);
+    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit);
 
     /// Takes ownership of a new HTTP connection.
     fn accept_http(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, exposition: Exposition);

@@ -352,3 +352,58 @@ fn a_long_transaction_does_not_keep_other_clients_waiting() {
         });
     });
 }
+
+/// Sends `requests`, and resets the connection without reading the replies.
+fn send_and_reset(node: &Node, requests: &[u8]) {
+    let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    // The node closes a connection beyond `maxclients`. Otherwise the reply shows that the requests were read.
+    let _ = stream.write_all(&[&encode(&[b"PING"])[..], requests].concat());
+    let _ = stream.read(&mut [0; 1]);
+    socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+}
+
+/// Starts a script that holds the key `hot` until the returned client is dropped.
+fn hold_key(node: &Node) -> Client {
+    let mut holder = node.client();
+    let script = b"redis.call('incr', 'hot') while true do end";
+    holder.send_raw(&encode(&[b"EVAL", script, b"1", b"hot"])).unwrap();
+    holder
+}
+
+#[test]
+fn clients_that_vanish_count_toward_maxclients_until_their_commands_end() {
+    let cluster = Cluster::start(1);
+    let (node, mut admin) = (&cluster.nodes[0], cluster.nodes[0].client());
+    assert_eq!(admin.run("CONFIG SET maxclients 20"), Reply::ok());
+    let holder = hold_key(node);
+    let exec = [encode(&[b"MULTI"]), encode(&[b"INCR", b"hot"]), encode(&[b"EXEC"])].concat();
+    (0..200).for_each(|_| send_and_reset(node, &exec));
+    let rejected: usize = admin.info("stats", "rejected_connections").parse().unwrap();
+    assert!(rejected >= 150, "{rejected} were rejected");
+    drop(holder);
+    eventually_equals("a new client is admitted", &Some(count(1)), || {
+        node.client().try_run("EXISTS hot").ok()
+    });
+}
+
+#[test]
+fn scripts_that_wait_for_a_key_count_against_the_budget() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let _holder = hold_key(node);
+    let mut arguments: Vec<&[u8]> = vec![b"EVAL", b"return redis.call('incr', 'hot')", b"1", b"hot"];
+    arguments.resize(1_000_000, b"");
+    let request = encode(&arguments);
+    let mut clients: Vec<Client> = (0..14).map(|_| node.client()).collect();
+    clients.iter_mut().for_each(|client| client.send_raw(&request).unwrap());
+    assert_fails(&clients.last_mut().unwrap().receive().unwrap(), "OOM");
+}
+
+#[test]
+fn a_script_cannot_write_thousands_of_long_key_names() {
+    let cluster = Cluster::start(3);
+    let mut client = cluster.nodes[0].client();
+    let script = "local name = string.rep('k', 65000) for i = 1, 1000 do redis.call('incr', name .. i) end";
+    assert_fails(&eval(&mut client, script), "OOM");
+    assert_eq!(client.run("DBSIZE"), count(0));
+}

@@ -66,7 +66,7 @@ async fn acknowledged(cx: &Context, wanted: usize, within: Option<Duration>) -> 
     let _blocked = (count() < wanted).then(|| cx.shared().block());
     let ledgers = own.session.borrow().acknowledgements.ledgers();
     join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &own, ledger, wanted)))).await;
-    while count() < wanted && Instant::now() < deadline {
+    while count() < wanted && Instant::now() < deadline && !own.is_closed() {
         let _ = timeout_at(deadline, sleep(POLL_MAX)).await;
     }
     count()
