@@ -299,8 +299,9 @@ impl Coordinator {
             env.peers.silent = silent;
             env.update_live();
         }
-        let before = std::mem::replace(&mut env.peers.given_up, given_up.clone());
-        for peer in given_up.into_iter().filter(|peer| !before.contains(peer)) {
+        env.peers.given_up.clone_from(&given_up);
+        // At every check: an operation that was waiting for a lock may have contacted the peer since the last one.
+        for peer in given_up {
             self.lose(shell, now, peer);
         }
     }

@@ -223,3 +223,16 @@ fn what_waited_for_its_lock_while_the_primary_was_paused_is_not_begun() {
         assert_eq!(is_begun, pause_ms < 1_000);
     }
 }
+
+#[test]
+fn a_command_that_gets_its_lock_after_the_acceptor_has_timed_out_does_not_wait_for_it() {
+    let mut bench = Bench::new();
+    bench.down(3);
+    let tags = [(); 2].map(|()| bench.modify(&APPEND, (QUORUM, QUORUM)));
+    bench.freeze([2]);
+    bench.pass(GIVEN_UP_AFTER + LOOK);
+    assert!(!bench.is_open(tags[0]));
+    bench.hand_locks_on();
+    bench.pass(2 * LOOK);
+    assert!(!bench.is_open(tags[1]));
+}
