@@ -56,6 +56,10 @@ impl Control {
         if is_linked {
             // Compare clocks first: the peer might reject later messages if this node's clock is wrong.
             effects.push(ask_for_clock(here, peer));
+            // The peer may still have this node marked down from its shutdown. It must not wait for a gossip round,
+            // because a rolling restart proceeds to the next node as soon as this one is connected.
+            let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
+            self.spread(here, state, effects);
         }
         self.peer_changed(here, peer, effects);
     }

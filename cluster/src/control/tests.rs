@@ -248,3 +248,32 @@ fn peers_are_told_at_once_that_a_node_stops() {
     assert!(world.nodes[1].seen.iter().any(is_down));
     assert!(!world.nodes[1].core.takes_rows(world.nodes[0].id));
 }
+
+#[test]
+fn a_restarted_node_is_marked_up_as_soon_as_it_connects() {
+    let mut world = World::new();
+    world.run_for(10_000);
+    let (id, peer, here) = (world.nodes[0].id, world.nodes[1].id, here(world.now_ms, world.settings));
+    let deliver = |world: &mut World, effects: Vec<Effect>| {
+        for effect in effects {
+            let Effect::Send { bytes, .. } = effect else { continue };
+            world.nodes[1].core.step(&here, Input::Message { from: id, bytes }, &mut Vec::new());
+        }
+    };
+    let mut effects = Vec::new();
+    world.nodes[0].core.step(&Here { is_stopping: true, ..here }, Input::Tick, &mut effects);
+    deliver(&mut world, effects);
+    assert!(!world.nodes[1].core.takes_rows(id));
+
+    let (restarted, topology) = (Here { incarnation: 2, ..here }, Box::new(topology()));
+    let store = Arc::clone(&world.nodes[0].store);
+    let mut core = Control::new(options(1), store, Arc::default(), &restarted, &mut Vec::new());
+    let ring = topology.plan.rings().keepers;
+    // Without a link, the first gossip round reaches no peer.
+    core.step(&restarted, Input::Topology { topology, ring }, &mut Vec::new());
+    core.step(&restarted, Input::Tick, &mut Vec::new());
+    let mut effects = Vec::new();
+    core.step(&restarted, Input::Linked { peer, is_linked: true }, &mut effects);
+    deliver(&mut world, effects);
+    assert!(world.nodes[1].core.takes_rows(id));
+}

@@ -176,11 +176,16 @@ impl Gossip {
         let is_told = |peer: &&Peer| peer.id != own && peer.liveness == Liveness::Up;
         let live = self.members.iter().filter(is_told).map(|peer| peer.id);
         for to in self.random.choose_multiple(live, TOLD_MAX) {
-            let mut draft = Draft::new(Leg::Ack2, self.topology, 1);
-            draft.digest(self.members.own().digest());
-            draft.delta(self.members.own(), 0);
-            effects.push(Effect::Send { to, message: draft.finish() });
+            effects.push(self.push_state(to));
         }
+    }
+
+    /// Sends this node's heartbeat and state to `to`, outside of a round.
+    pub fn push_state(&self, to: NodeId) -> Effect {
+        let mut draft = Draft::new(Leg::Ack2, self.topology, 1);
+        draft.digest(self.members.own().digest());
+        draft.delta(self.members.own(), 0);
+        Effect::Send { to, message: draft.finish() }
     }
 
     /// When the next round is due.
