@@ -19,6 +19,10 @@ use gyre_storage::{Change, Hlc, KeyRef, Record, UnixMillis, Version};
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
 /// A batch of writes that would cause more invalidations than this invalidates everything instead.
 const INVALIDATIONS_MAX: usize = 1 << 20;
+/// The number of entries is limited, which bounds the memory of names up to this length.
+const SHORT_NAME_BYTES: usize = 128;
+/// The limit on all longer names together. Beyond it, a client is told not to cache a key with such a name.
+const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
 /// A sentinel version that is newer than any real one.
 pub const UNKNOWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
@@ -62,6 +66,8 @@ pub struct Heard {
 pub struct Copies {
     /// The tracked entries, keyed by [`KeyRef::hash64`] and client.
     copies: BTreeMap<(u64, Reader), Copy>,
+    /// The sum of [`long_name_bytes`] over all entries.
+    long_names_bytes: usize,
     expiring: BTreeSet<(UnixMillis, u64, Reader)>,
     /// The `BCAST` prefixes of each client, which is notified of every matching key whether or not it has
     /// read it.
@@ -72,6 +78,7 @@ pub struct Copies {
 
 #[derive(Debug)]
 struct Copy {
+    /// Empty if there was no space for it. The value is then never cached.
     name: Vec<u8>,
     /// Number of reads in flight.
     reads: usize,
@@ -86,6 +93,11 @@ struct Held {
     /// The cached value reflects all writes up to this version.
     version: Version,
     expiry: Option<UnixMillis>,
+}
+
+/// What `name` counts against [`LONG_NAMES_BYTES_MAX`].
+fn long_name_bytes(name: &[u8]) -> usize {
+    if name.len() > SHORT_NAME_BYTES { name.len() } else { 0 }
 }
 
 impl Copies {
@@ -122,8 +134,13 @@ impl Copies {
     pub fn begin(&mut self, key: KeyRef<'_>, reader: Reader, copies_max: usize) -> Option<Outdated> {
         let id = (key.hash64(), reader);
         let is_full = self.copies.len() >= copies_max;
-        let changed = if self.is_informed { Version::ZERO } else { UNKNOWN };
-        let new = || Copy { name: key.key.to_vec(), reads: 0, changed, held: None };
+        let fits = self.long_names_bytes + long_name_bytes(key.key) <= LONG_NAMES_BYTES_MAX;
+        let changed = if self.is_informed && fits { Version::ZERO } else { UNKNOWN };
+        let new = || {
+            let name = if fits { key.key.to_vec() } else { Vec::new() };
+            self.long_names_bytes += long_name_bytes(&name);
+            Copy { name, reads: 0, changed, held: None }
+        };
         self.copies.entry(id).or_insert_with(new).reads += 1;
         // Hashes are random, so evicting the next entry is random eviction.
         let next = || self.copies.range((Excluded(id), Unbounded)).next().or(self.copies.first_key_value());
@@ -223,6 +240,7 @@ impl Copies {
             (copy.changed, copy.held) = (UNKNOWN, None);
             copy.reads > 0
         });
+        self.long_names_bytes = self.copies.values().map(|copy| long_name_bytes(&copy.name)).sum();
         readers.into_iter().map(Outdated::all).collect()
     }
 
@@ -233,6 +251,7 @@ impl Copies {
         let before = std::mem::replace(&mut copy.held, held);
         let key = before.map(|_| copy.name.clone());
         if held.is_none() && copy.reads == 0 {
+            self.long_names_bytes -= long_name_bytes(&copy.name);
             self.copies.remove(&id);
         }
         let expiry = |held: Option<Held>| Some((held?.expiry?, id.0, id.1));
@@ -364,5 +383,23 @@ mod tests {
             assert!(copies.read(key.hash64(), Reader(1), Some(&record(5)), NOW));
             assert!(copies.count().1 <= 100);
         }
+    }
+
+    #[test]
+    fn long_names_are_tracked_only_within_a_limit_on_their_total_size() {
+        let (mut copies, reader) = (Copies { is_informed: true, ..Copies::default() }, Reader(1));
+        let name = |number: usize| format!("{number:05}{}", "k".repeat((64 << 10) - 5)).into_bytes();
+        let may_cache = |copies: &mut Copies, name: &[u8]| {
+            let key = KeyRef::new(0, name);
+            assert_eq!(copies.begin(key, reader, usize::MAX), None);
+            copies.read(key.hash64(), reader, Some(&Record::ABSENT), UnixMillis(0))
+        };
+        assert_eq!((0..1_100).filter(|&number| may_cache(&mut copies, &name(number))).count(), 1_024);
+        assert_eq!(copies.count().1, 1_024);
+        assert!(may_cache(&mut copies, b"short"));
+        assert_eq!(copies.changed(KeyRef::new(0, &name(0)), UNKNOWN).len(), 1);
+        assert!(may_cache(&mut copies, &name(2_000)) && !may_cache(&mut copies, &name(2_001)));
+        copies.outdate_all();
+        assert!(may_cache(&mut copies, &name(2_001)));
     }
 }
