@@ -94,6 +94,11 @@ class Session(threading.Thread):
             return
         for name, _ in requests:
             count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
+            if name not in IRREGULAR:
+                # Closing with unread requests resets the connection, which discards the replies in transit. So an early
+                # QUIT is sent only after the replies before it have been read.
+                names = [later for later, _ in requests[len(requests) - len(unsent) : -1]]
+                count = min(count, names.index("quit")) if "quit" in names else count
             if unsent:
                 try:
                     wire.socket.sendall(b"".join(unsent[:count]))
