@@ -14,7 +14,7 @@ use super::locks::{Claim, Lock, Waits};
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::shell::{LinkId, OpId, Shell, Ticket, Wanted};
 use crate::level::{Consistency, Quorums};
-use crate::message::{Message, Reason, RequestId};
+use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
 
@@ -25,19 +25,21 @@ const STORING: u8 = 2;
 
 impl Coordinator {
     /// Handles a CAS request that `leader` sent over `link`. If the local record matches `offer`, stores
-    /// `row`, or only prepares it if `holds` is set.
+    /// `row`, or only prepares it, depending on `mode`.
     pub(super) fn accept(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
         leader: NodeId,
         (link, request): (LinkId, RequestId),
-        (mut offer, holds): (Offer, bool),
+        (mut offer, mode): (Offer, CasMode),
         row: &Row<'_>,
     ) {
         let replicas = self.env.ring.replicas(row.key.slot());
         let place = replicas.iter().position(|&replica| replica == leader).unwrap_or(replicas.len());
-        let claim = Claim::of_change(leader, place, Waits::Later);
+        let holds = mode == CasMode::Prepare;
+        let waits = if mode == CasMode::Resolve { Waits::All } else { Waits::Later };
+        let claim = Claim::of_change(leader, place, waits);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock = if self.overload().is_some() { Lock::Refused } else { shell.lock(key_hash, op, claim) };
         let cx = &mut Context::new(&mut self.env, shell, now, op, row.key);

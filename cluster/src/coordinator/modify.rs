@@ -18,9 +18,11 @@
 //! lock until the row is stored locally, even after the client has its reply, because the next reader of the
 //! cell must see it.
 
+mod events;
 mod group;
 mod locking;
 mod propose;
+mod resolve;
 mod takeover;
 
 use gyre_storage::siblings::Dot;
@@ -33,13 +35,13 @@ use super::context::Context;
 use super::forward::Forwarder;
 use super::kept::ModifyBuf;
 use super::lead::Failover;
-use super::operation::{Action, AnyOperation, Content, Operation, Response};
+use super::operation::{Action, AnyOperation};
 use super::read::ReadRound;
 use super::replicas::Replicas;
 use super::shell::{Ticket, Wanted};
 use super::write::WriteRound;
 use crate::level::{Consistency, Quorum, Verdict};
-use crate::message::{Levels, Message, Reason, RequestId};
+use crate::message::{Levels, Reason};
 use crate::modify::{self, Change, Modify, ModifyError, ModifyReply, NewBody};
 use crate::outcome::{Failure, Outcome};
 use crate::time::MonoMicros;
@@ -55,6 +57,8 @@ enum ModifyPhase {
     /// Waiting for another replica to accept the row.
     Proposing,
     Reading(Box<ReadRound>),
+    /// Reading in order to [resolve] a proposal whose outcome is unknown.
+    Resolving(Box<ReadRound>),
     /// Writing at the write level. Holds the pending reply.
     Writing(ModifyReply),
     /// Background completion: the reply has been sent. The operation still waits for the local commit and,
@@ -87,6 +91,9 @@ pub(crate) struct ModifyOp {
     /// Distinguishes the replies of the current phase from late replies of the previous one.
     round: u8,
     is_locked: bool,
+    /// Whether the key is reserved in order to [resolve] the proposal, and how often that was tried.
+    is_reserved: bool,
+    resolutions: u8,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_first: bool,
     /// Whether this node has no vote because its store cannot be read.
@@ -122,6 +129,8 @@ impl ModifyOp {
             proposal: None,
             round: 0,
             is_locked: false,
+            is_reserved: false,
+            resolutions: 0,
             is_first: false,
             is_abstaining: false,
             own: Record::ABSENT,
@@ -414,7 +423,10 @@ impl ModifyOp {
                 match proposal.progress(write) {
                     Progress::Open => Action::Wait,
                     Progress::Done => Action::Finish(Outcome::Modified(proposal.reply.clone())),
-                    Progress::InDoubt => write.give_up(),
+                    Progress::InDoubt => {
+                        let timeout = write.give_up();
+                        if self.may_resolve() { self.resolve(cx) } else { timeout }
+                    }
                     Progress::Blocked => Action::fail(Failure::InDoubt),
                     Progress::Refused => {
                         if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
@@ -435,6 +447,11 @@ impl ModifyOp {
                     Some(Err(failure)) => Action::fail(failure),
                     Some(Ok(record)) => self.write(cx, &record),
                 }
+            }
+            (ModifyPhase::Resolving(read), _) => {
+                let result = read.advance(cx);
+                self.round = read.round;
+                result.map_or(Action::Wait, |result| self.propose_again(cx, result.ok().as_ref()))
             }
             (ModifyPhase::Writing(reply), Some(write)) => match write.verdict() {
                 Verdict::Pending => Action::Wait,
@@ -480,101 +497,5 @@ impl ModifyOp {
         if let (Some(mut proposal), Some(write)) = (self.proposal.take(), &self.written) {
             proposal.settle(cx, write);
         }
-    }
-}
-
-impl Operation for ModifyOp {
-    fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        let quorum = self.replicas.quorum(self.levels.read.max(self.levels.write));
-        let premature = || cx.env.premature_fallback(&self.replicas, self.levels, cx.now.mono);
-        let refusal = cx.env.refusal(&self.replicas, quorum);
-        if let Some(failure) = refusal.or_else(|| premature().filter(|_| self.modify.is_proposed())) {
-            return self.conclude(cx, Action::fail(failure));
-        }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
-        self.fresh_at = cx.now.mono;
-        let action = self.lock(cx);
-        self.conclude(cx, action)
-    }
-
-    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        if let Some(write) = &mut self.written {
-            write.on_response(&response);
-            if let Some(proposal) = &mut self.proposal {
-                proposal.on_response(cx, write, &response);
-            }
-        }
-        if let Content::Held(held) = response.content
-            && response.round != self.round
-        {
-            // The operation has moved on without this replica, so abort its prepared row.
-            cx.send(response.from, &Message::Settle { request: RequestId::NONE, held, is_decided: false });
-        }
-        let is_own = response.round == self.round && cx.is_self(response.from);
-        let action = match (&mut self.phase, response.content) {
-            (ModifyPhase::Lingering { .. }, _) => return self.linger(cx),
-            (ModifyPhase::Queueing, Content::Locked) => self.reached_front(cx),
-            (ModifyPhase::Locking, Content::Locked) => self.locked(cx),
-            (ModifyPhase::Recalling, Content::Found(record) | Content::Versions(record)) if is_own => {
-                self.recalled(cx, record)
-            }
-            (ModifyPhase::Recalling, Content::Refused(Reason::Large)) if is_own => self.narrow(cx),
-            (ModifyPhase::Recalling, Content::Refused(_)) if is_own => self.abstain(cx),
-            (ModifyPhase::Reading(read), content) => {
-                read.receive(cx, Response { content, ..response });
-                self.advance(cx)
-            }
-            _ => self.advance(cx),
-        };
-        self.conclude(cx, action)
-    }
-
-    fn narrowed(&mut self, cx: &mut Context<'_>) -> Action {
-        let action = if self.is_locked { self.locked(cx) } else { self.lock(cx) };
-        self.conclude(cx, action)
-    }
-
-    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
-        let ModifyPhase::Reading(read) = &mut self.phase else { return Action::Wait };
-        read.ask_more(cx);
-        let action = self.advance(cx);
-        self.conclude(cx, action)
-    }
-
-    fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        let read = match &mut self.phase {
-            ModifyPhase::Lingering { is_overdue } => {
-                *is_overdue = true;
-                return self.linger(cx);
-            }
-            ModifyPhase::Reading(read) => Some(&**read),
-            _ => None,
-        };
-        let action = match (read, &self.written) {
-            (Some(read), _) => Action::fail(read.timeout()),
-            (None, Some(write)) => write.give_up(),
-            (None, None) => Action::time_out(self.write_quorum().needed(), 0),
-        };
-        self.conclude(cx, action)
-    }
-
-    fn linger(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.is_storing() {
-            return Action::Wait;
-        }
-        // Lock waiters need not wait for the acknowledgements.
-        self.release(cx);
-        let is_overdue = matches!(self.phase, ModifyPhase::Lingering { is_overdue: true });
-        let is_settled = self.written.as_ref().is_none_or(WriteRound::is_settled);
-        if is_overdue || is_settled { Action::Forget } else { Action::Wait }
-    }
-
-    fn clean_up(&mut self, cx: &mut Context<'_>) {
-        self.drop_proposal(cx);
-        if let Some(write) = &self.written {
-            write.leave_hints(cx);
-        }
-        self.stop_waiting(cx);
-        self.release(cx);
     }
 }

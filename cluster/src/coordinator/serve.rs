@@ -40,9 +40,9 @@ impl Coordinator {
                 shell.apply(ticket(request, answer), &row);
                 keep_hints(shell, self.env.config.node, &row, hints);
             }
-            Message::Change { request, asked_at, made_from, holds, quorums, row } => {
+            Message::Change { request, asked_at, made_from, mode, quorums, row } => {
                 let offer = Offer::new(row.version, asked_at, made_from, quorums);
-                self.accept(shell, now, from, (link, request), (offer, holds), &row);
+                self.accept(shell, now, from, (link, request), (offer, mode), &row);
             }
             Message::Prepare { request, bytes } => {
                 self.serve_prepare(shell, now, from, (link, request), bytes);

@@ -8,8 +8,8 @@ use gyre_storage::{
 };
 
 use super::{
-    ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, extent, flag,
-    kind, reason,
+    CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, extent,
+    flag, kind, reason,
 };
 use crate::level::{Consistency, Level, Quorums};
 use crate::modify::{Modify, ModifyError, ModifyReply};
@@ -79,11 +79,17 @@ impl<'a> Reader<'a> {
             kind::OVERTAKEN => Message::Overtaken { request: self.request()?, by_change: self.bool()? },
             kind::CHANGE => {
                 let (request, asked_at) = (self.request()?, Hlc(self.u64()?));
-                let (made_from, holds) = (self.u64()?, self.bool()?);
+                let made_from = self.u64()?;
+                let mode = match self.u8()? {
+                    0 => CasMode::Store,
+                    1 => CasMode::Prepare,
+                    2 => CasMode::Resolve,
+                    _ => return Err(DecodeError::Malformed),
+                };
                 let quorums = if self.bool()? { Quorums::Strict } else { Quorums::Sloppy };
                 match self.row()? {
                     (row, HintTargets::NONE) => {
-                        Message::Change { request, asked_at, made_from, holds, quorums, row }
+                        Message::Change { request, asked_at, made_from, mode, quorums, row }
                     }
                     _ => return Err(DecodeError::Malformed),
                 }

@@ -19,11 +19,11 @@ impl Message<'_> {
                 put_kind(out, kind::OVERTAKEN, *request);
                 out.push(u8::from(*by_change));
             }
-            Message::Change { request, asked_at, made_from, holds, quorums, row } => {
+            Message::Change { request, asked_at, made_from, mode, quorums, row } => {
                 put_kind(out, kind::CHANGE, *request);
                 put_u64(out, asked_at.0);
                 put_u64(out, *made_from);
-                out.extend([*holds, *quorums == Quorums::Strict].map(u8::from));
+                out.extend([*mode as u8, u8::from(*quorums == Quorums::Strict)]);
                 put_row(out, row, HintTargets::NONE);
             }
             Message::Apart { request } => put_kind(out, kind::APART, *request),

@@ -32,7 +32,7 @@
 //! | 27 | Underway | request |
 //! | 28 | Routed | epoch |
 //! | 29 | `Overtaken` | request, by a read-modify-write 0 ∣ 1 |
-//! | 30 | `Change` | request, request time, expected digest, two-phase 0 ∣ 1, is strict 0 ∣ 1, then as Apply from the flags on |
+//! | 30 | `Change` | request, request time, expected digest, mode 0 ∣ 1 ∣ 2, is strict 0 ∣ 1, then as Apply from the flags on |
 //! | 31 | `Apart` | request |
 //! | 32 | `Held` | request, the replica's ID for the prepared row |
 //! | 33 | `Settle` | request, the ID from `Held`, commit 0 ∣ 1 |
@@ -141,6 +141,18 @@ impl<'a> HintTargets<'a> {
     }
 }
 
+/// How a replica handles a compare-and-set request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CasMode {
+    /// Store the row, because one acceptance decides it.
+    Store = 0,
+    /// Only prepare the row until a [`Message::Settle`] commits it. The reply is [`Message::Held`].
+    Prepare = 1,
+    /// Like `Store`, for a row that is proposed again. The primary holds no lock, so the request may wait for
+    /// any lock holder without risking deadlock.
+    Resolve = 2,
+}
+
 /// The reason why a replica did not complete a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
@@ -225,9 +237,7 @@ pub enum Message<'a> {
         asked_at: Hlc,
         /// The expected digest: that of the record from which the row was computed.
         made_from: u64,
-        /// Whether to only prepare the row until a [`Message::Settle`] commits it. The reply is then
-        /// [`Message::Held`].
-        holds: bool,
+        mode: CasMode,
         quorums: Quorums,
         row: Row<'a>,
     },

@@ -7,7 +7,7 @@ use gyre_storage::{
 };
 use proptest::prelude::*;
 
-use super::{ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
+use super::{CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
 use crate::level::Level;
 use crate::level::{Consistency, Quorums};
 use crate::modify::context::CausalContext;
@@ -119,8 +119,10 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
         7 if *choice => {
             let row = row(Cell::Register, Body::Value(value), expiry);
-            let (asked_at, holds) = (Hlc(*id), expiry.is_none());
-            Message::Change { request, asked_at, made_from: *number, holds, quorums: Quorums::Strict, row }
+            let mode =
+                [CasMode::Store, CasMode::Prepare, CasMode::Resolve][usize::try_from(*number % 3).unwrap()];
+            let asked_at = Hlc(*id);
+            Message::Change { request, asked_at, made_from: *number, mode, quorums: Quorums::Strict, row }
         }
         7 => Message::Digested { request, digest: *number },
         8 => Message::Repair { request, key, record: record.clone() },

@@ -4,7 +4,7 @@
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::coordinator::{Claim, LinkId, Lock, OpId, Shell, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
-use gyre_cluster::message::{HintTargets, Message, Reason, RequestId, ScanRange};
+use gyre_cluster::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
 use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
@@ -178,7 +178,7 @@ impl Shell for SimShell<'_> {
                 };
                 &distorted
             }
-            (&Message::Change { request, holds: false, row, .. }, Some(Mutation::ApartIgnored)) => {
+            (&Message::Change { request, mode: CasMode::Store, row, .. }, Some(Mutation::ApartIgnored)) => {
                 distorted = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted
             }
@@ -192,9 +192,10 @@ impl Shell for SimShell<'_> {
                 }
                 message
             }
-            (&Message::Change { request, holds: false, row, .. }, Some(Mutation::IncrementUnchecked))
-                if matches!(row.cell, Cell::Counter { .. }) =>
-            {
+            (
+                &Message::Change { request, mode: CasMode::Store, row, .. },
+                Some(Mutation::IncrementUnchecked),
+            ) if matches!(row.cell, Cell::Counter { .. }) => {
                 distorted = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted
             }

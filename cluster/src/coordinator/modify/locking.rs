@@ -63,8 +63,11 @@ impl ModifyOp {
         }
     }
 
-    /// Releases both locks.
+    /// Releases both locks, and the [reservation](super::resolve).
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
+        if std::mem::take(&mut self.is_reserved) {
+            cx.env.config.transactions.release(cx.key.hash64());
+        }
         self.unlock(cx);
         if std::mem::take(&mut self.is_first) {
             cx.shell.unlock(queue_of(cx.key.hash64()));

@@ -24,7 +24,7 @@ use gyre_storage::{Hlc, Record, Version};
 use super::{Context, Replicas, WriteRound};
 use crate::coordinator::operation::{Content, Response};
 use crate::level::{Consistency, Quorum, Quorums, Verdict};
-use crate::message::{Levels, Message, Reason, RequestId};
+use crate::message::{CasMode, Levels, Message, Reason, RequestId};
 use crate::modify::{ModifyReply, NewBody, NewRow};
 use crate::node::NodeId;
 use crate::ring::bit;
@@ -91,6 +91,10 @@ pub(super) struct Proposal {
     row: NewRow,
     version: Version,
     pub(super) reply: ModifyReply,
+    /// The fields of the same names in [`Message::Change`].
+    asked_at: Hlc,
+    made_from: u64,
+    quorums: Quorums,
     /// Masks of the replicas that were asked to accept, and of those that reported a conflict.
     asked: u8,
     apart: u8,
@@ -138,6 +142,9 @@ impl Proposal {
             row,
             version: write.version,
             reply,
+            asked_at,
+            made_from: record.digest(),
+            quorums,
             asked: 0,
             apart: 0,
             blocked: 0,
@@ -152,20 +159,44 @@ impl Proposal {
             is_decided: false,
             is_in_doubt: false,
         };
-        if let NewBody::Value(value, _) = &proposal.row.body {
-            cx.shell.lend(value);
-        }
-        let (request, made_from, holds) = (write.request(cx), record.digest(), acceptors.hold);
-        let row = proposal.row.row(cx.key, write.version);
-        for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors.places & bit(*index) != 0) {
-            if cx.send(node, &Message::Change { request, asked_at, made_from, holds, quorums, row }) {
-                proposal.asked |= bit(index);
-            }
-        }
+        let mode = if acceptors.hold { CasMode::Prepare } else { CasMode::Store };
+        proposal.send_to(cx, write, acceptors.places, mode);
         if acceptors.is_nobody() {
             proposal.decide(cx, write);
         }
         proposal
+    }
+
+    /// Sends the CAS request to the replicas in the mask `acceptors`.
+    fn send_to(&mut self, cx: &mut Context<'_>, write: &WriteRound, acceptors: u8, mode: CasMode) {
+        if let NewBody::Value(value, _) = &self.row.body {
+            cx.shell.lend(value);
+        }
+        let Proposal { asked_at, made_from, quorums, .. } = *self;
+        let (request, row) = (write.request(cx), self.row.row(cx.key, self.version));
+        for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors & bit(*index) != 0) {
+            if cx.send(node, &Message::Change { request, asked_at, made_from, mode, quorums, row }) {
+                self.asked |= bit(index);
+            }
+        }
+    }
+
+    /// Whether the row is undecided, and an acceptor that could decide it has reported a conflict.
+    pub(super) fn may_repeat(&self) -> bool {
+        !self.is_decided && !self.holds && self.apart != 0
+    }
+
+    /// Whether `record` is the one from which the row was computed, or has the row as its newest.
+    pub(super) fn applies_to(&self, record: &Record) -> bool {
+        record.digest() == self.made_from || record.newest_version() == self.version
+    }
+
+    /// Proposes the row again, in the new round `write`, to the acceptors that have reported a conflict.
+    pub(super) fn repeat(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
+        assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
+        let acceptors = std::mem::take(&mut self.apart);
+        (self.asked, self.accepted) = (0, self.accepted.anew());
+        self.send_to(cx, write, acceptors, CasMode::Resolve);
     }
 
     /// Handles a response that `write` has already processed.

@@ -62,7 +62,7 @@ impl ModifyOp {
     }
 
     /// Whether the RMW has failed over to another replica.
-    fn is_taken_over(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn is_taken_over(&self, cx: &Context<'_>) -> bool {
         self.asked_first_at().is_some_and(|asked_at| cx.shell.is_taken_over(cx.key.hash64(), asked_at))
     }
 }

@@ -12,6 +12,7 @@ mod modifies;
 mod reads;
 mod receipts;
 mod recovery;
+mod resolve;
 mod scans;
 mod serving;
 mod siblings;

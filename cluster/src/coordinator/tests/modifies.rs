@@ -63,7 +63,7 @@ fn what_nobody_accepts_is_made_anew_from_what_a_read_shows() {
 fn if_nobody_says_whether_he_has_it_the_client_hears_that_it_may_have_been_done() {
     let mut bench = Bench::new();
     let tag = bench.modify(&SET_NX, LEVELS);
-    bench.serve(2, &value(1, b"other"));
+    bench.down(2);
     bench.down(3);
     assert_eq!(bench.outcome(tag), timeout(2, 0));
     assert!(bench.shell.applies.is_empty() && bench.shell.locks.is_empty());

@@ -3,7 +3,7 @@
 use super::{Bench, LINK, WALL, value};
 use crate::coordinator::scan::PREFIX_END;
 use crate::level::Consistency;
-use crate::message::{HintTargets, Message, Reason, RequestId, ScanRange};
+use crate::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
 use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::topology::Databases;
@@ -127,13 +127,13 @@ fn answers_to_nothing_are_ignored() {
 }
 
 /// Peer 2 proposes a row computed from `record`.
-fn propose(bench: &mut Bench, record: &Record, holds: bool) {
+fn propose(bench: &mut Bench, record: &Record, mode: CasMode) {
     let name = bench.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL.0 << 16) };
     let (request, asked_at, made_from) = (REQUEST, row.version.hlc, record.digest());
     receive(
         bench,
-        Message::Change { request, asked_at, made_from, holds, quorums: crate::level::Quorums::Strict, row },
+        Message::Change { request, asked_at, made_from, mode, quorums: crate::level::Quorums::Strict, row },
     );
 }
 
@@ -144,14 +144,14 @@ const APART: Message<'static> = Message::Apart { request: REQUEST };
 fn a_replica_accepts_a_row_if_it_holds_what_that_was_made_from() {
     let mut bench = Bench::new();
     bench.shell.record = Some(value(1, b"old"));
-    propose(&mut bench, &value(2, b"other"), false);
+    propose(&mut bench, &value(2, b"other"), CasMode::Store);
     assert_eq!((bench.responses(), bench.shell.applies.len()), (vec![APART], 0));
-    propose(&mut bench, &value(1, b"old"), false);
+    propose(&mut bench, &value(1, b"old"), CasMode::Store);
     assert_eq!((bench.responses().len(), bench.shell.locks.len()), (1, 1), "it is not stored yet");
     bench.commit(true);
     assert_eq!(bench.responses(), [APART, APPLIED]);
     // A duplicate message.
-    propose(&mut bench, &value(1, b"old"), false);
+    propose(&mut bench, &value(1, b"old"), CasMode::Store);
     assert_eq!(bench.responses(), [APART, APPLIED, APPLIED]);
     assert!(bench.shell.locks.is_empty());
     // A newer read-modify-write is in doubt, and its row may still appear.
@@ -164,7 +164,7 @@ fn a_replica_accepts_a_row_if_it_holds_what_that_was_made_from() {
             request: REQUEST,
             asked_at: other.version.hlc,
             made_from: there.digest(),
-            holds: false,
+            mode: CasMode::Store,
             quorums: crate::level::Quorums::Strict,
             row: other,
         },
@@ -176,7 +176,7 @@ fn a_replica_accepts_a_row_if_it_holds_what_that_was_made_from() {
 fn a_row_that_is_held_is_stored_when_it_is_decided() {
     for is_decided in [true, false] {
         let mut bench = Bench::new();
-        propose(&mut bench, &Record::ABSENT, true);
+        propose(&mut bench, &Record::ABSENT, CasMode::Prepare);
         let held = match bench.responses()[..] {
             [Message::Held { request: REQUEST, held }] => held,
             ref other => panic!("{other:?}"),
@@ -206,8 +206,16 @@ fn nobody_waits_in_a_circle() {
             Bench::with(3, |replicas| (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3));
         // This node acts as primary itself, because the other nodes are presumed dead.
         bench.forward_from(2, Modify::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
-        propose(&mut bench, &Record::ABSENT, false);
+        propose(&mut bench, &Record::ABSENT, CasMode::Store);
         let refused = bench.responses().iter().filter(|response| **response == APART).count();
         assert_eq!(refused, 1 - others, "who comes first waits, the others do not");
     }
+}
+
+#[test]
+fn a_repeated_cas_waits_for_a_lock_holder_of_higher_priority() {
+    let mut bench = Bench::with(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
+    bench.forward_from(2, Modify::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
+    propose(&mut bench, &Record::ABSENT, CasMode::Resolve);
+    assert_eq!(bench.responses(), []);
 }

@@ -8,7 +8,7 @@ use gyre_storage::{Body, Hlc, KeyRef, Record, Row, Version};
 use super::modifies::SET_NX;
 use super::{ASKED_AT, Bench, FORWARDED, LINK, ONE, QUORUM, timeout, value};
 use crate::level::Consistency;
-use crate::message::{Message, Reason, RequestId};
+use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::modify::{Modify, ModifyReply, put_command};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -164,7 +164,7 @@ fn nobody_accepts_what_has_been_taken_over() {
                 request,
                 asked_at,
                 made_from,
-                holds: false,
+                mode: CasMode::Store,
                 quorums: crate::level::Quorums::Strict,
                 row,
             },

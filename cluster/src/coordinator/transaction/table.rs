@@ -4,8 +4,10 @@
 //! is also listed in an index by key, which every validation and every quorum read checks. The locks are
 //! released once the transaction is [in doubt](Timing::in_doubt_at), and do not survive a restart. The index
 //! entries last until the intent is applied or discarded.
+//!
+//! The index also lists the keys that are *reserved* by a compare-and-set whose outcome is unknown.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -27,7 +29,7 @@ const FILTER_BUCKETS: usize = 4_096;
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<State>,
-    /// For each bucket, the number of indexed intent keys that hash to it.
+    /// For each bucket, the number of indexed keys that hash to it.
     filter: Box<[AtomicU32]>,
 }
 
@@ -36,6 +38,8 @@ pub(super) struct State {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
     /// The hashes of the keys that intents block, and whether they block reads as well as writes.
     keys: BTreeMap<(u64, TransactionId), bool>,
+    /// The hashes of the reserved keys.
+    reserved: BTreeSet<u64>,
     /// How many entries were ever inserted.
     pub(super) inserted: u64,
 }
@@ -153,7 +157,20 @@ impl TransactionTable {
         Some(intent)
     }
 
-    /// Whether an intent may block keys that hash to `key_hash`. Takes no lock.
+    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until [`Self::release`].
+    /// The caller must hold their lock, and have found no conflict since it acquired it.
+    pub(crate) fn reserve(&self, key_hash: u64) {
+        assert!(self.lock().reserved.insert(key_hash), "a key has one reservation");
+        self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Ends the [reservation](Self::reserve) of `key_hash`.
+    pub(crate) fn release(&self, key_hash: u64) {
+        assert!(self.lock().reserved.remove(&key_hash), "only a reserved key is released");
+        self.bucket(key_hash).fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Whether an intent or a reservation may block keys that hash to `key_hash`. Takes no lock.
     pub(super) fn may_block(&self, key_hash: u64) -> bool {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }
@@ -174,7 +191,8 @@ impl TransactionTable {
         let counts = |entry: &&Entry| entry.timing.applies_to(quorums);
         let in_doubt_at =
             state.blocking(key_hash, is_write).filter(counts).map(|entry| entry.timing.in_doubt_at);
-        in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy })
+        let by_intent = in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy });
+        by_intent.or((is_write && state.reserved.contains(&key_hash)).then_some(Reason::Busy))
     }
 
     #[expect(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
