@@ -46,6 +46,7 @@ mod shell;
 mod split;
 mod surroundings;
 mod time;
+mod trace;
 mod traffic;
 mod transactions;
 mod whole;

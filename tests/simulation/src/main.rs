@@ -11,7 +11,7 @@ use gyre_simulation::{
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
-                     [--mutation NAME] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
+                     [--mutation NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
 /// How often progress is shown, in seeds.
 const PROGRESS: u64 = 50;
 
@@ -118,7 +118,8 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--copies" => is_tracking = true,
             "--transactions" => is_transacting = true,
             "--keep-going" => keeps_going = true,
-            "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation" => {
+            "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation"
+            | "--trace" => {
                 let value = words.next().ok_or_else(|| format!("{name} needs a value"))?;
                 values.insert(name, value);
             }
@@ -137,6 +138,7 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
         is_changing,
         is_tracking,
         is_transacting,
+        trace: values.get("--trace").map(|text| period(text)).transpose()?,
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),
@@ -145,6 +147,12 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
         scene,
         keeps_going,
     })
+}
+
+/// Parses a period such as `31.5-33`.
+fn period(text: &str) -> Result<(f64, f64), String> {
+    let bounds = text.split_once('-').and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
+    bounds.ok_or_else(|| format!("--trace {text}: expected FROM-TO, in seconds"))
 }
 
 fn number<T: FromStr>(values: &BTreeMap<String, String>, name: &str) -> Result<Option<T>, String>

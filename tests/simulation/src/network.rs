@@ -81,7 +81,8 @@ impl Packet {
         if self.is_answer { self.link.owner(nodes).node } else { self.link.peer(nodes) }
     }
 
-    fn direction(&self, nodes: usize) -> (usize, usize) {
+    /// The sender and the receiver.
+    pub(crate) fn direction(&self, nodes: usize) -> (usize, usize) {
         let (owner, peer) = (self.link.owner(nodes).node, self.link.peer(nodes));
         if self.is_answer { (peer, owner) } else { (owner, peer) }
     }

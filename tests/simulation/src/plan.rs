@@ -33,12 +33,15 @@ pub struct Options {
     pub is_tracking: bool,
     /// Whether clients run only the transaction workload.
     pub is_transacting: bool,
+    /// The start and end of a period, in simulated seconds, whose events are printed.
+    pub trace: Option<(f64, f64)>,
 }
 
 /// All parameters of a run, fixed before it starts.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
+    pub(crate) trace: Option<(f64, f64)>,
     pub(crate) nodes: usize,
     /// The number of nodes that initially own the ring.
     pub(crate) owners: usize,
@@ -205,6 +208,7 @@ impl Plan {
             replication: if random.chance(100) { 5 } else { 3 },
             duration,
             mutation: options.mutation,
+            trace: options.trace,
             weather: weather(&mut random, is_calm || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
             has_idle_ticks: !is_long && nodes <= IDLE_TICKS_NODES_MAX,

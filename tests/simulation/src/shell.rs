@@ -270,6 +270,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
+        self.env.trace(format_args!("{}: stores {row:?}", self.at.node));
         match ticket {
             Ticket::Op(_) | Ticket::Versions(_) => self.note_stamped(row),
             Ticket::Peer { .. }
@@ -374,6 +375,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
+        self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.at.node));
         self.env.receipts.end(tag, &outcome, receipt, self.env.mutation, self.env.queue.now());
         self.env.finished.push((tag, outcome));
     }

@@ -38,6 +38,8 @@ pub(crate) struct Env {
     pub(crate) owed: Owed,
     pub(crate) receipts: ReceiptWatch,
     pub(crate) mutation: Option<Mutation>,
+    /// See [`Options::trace`](crate::Options::trace).
+    pub(crate) trace: Option<(f64, f64)>,
     /// Keys on which a write has merged siblings since the world last checked.
     pub(crate) merged_siblings: Vec<usize>,
     /// Whether clients use client-side caching. `outdated` holds the pending invalidations, by node.
@@ -101,6 +103,7 @@ impl Env {
             owed: Owed::default(),
             receipts: ReceiptWatch::default(),
             mutation: plan.mutation,
+            trace: plan.trace,
             merged_siblings: Vec::new(),
             are_keys_tracked: plan.is_tracking,
             outdated: Vec::new(),

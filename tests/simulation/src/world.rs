@@ -214,6 +214,7 @@ impl World {
             return;
         }
         event.fold_into(&mut self.env.queue);
+        self.env.trace_event(&event);
         match event {
             Event::Packet(packet) => self.packet(packet),
             Event::LinkTimeout { link, connection } => {
