@@ -19,8 +19,10 @@ use gyre_storage::{Change, Hlc, KeyRef, Record, UnixMillis, Version};
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
 /// A batch of writes that would cause more invalidations than this invalidates everything instead.
 const INVALIDATIONS_MAX: usize = 1 << 20;
+/// Up to this many entries are invalidated by name when a member stops reporting its writes.
+const NAMED_INVALIDATIONS_MAX: usize = 1 << 16;
 /// The number of entries is limited, which bounds the memory of names up to this length.
-const SHORT_NAME_BYTES: usize = 128;
+const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
 /// The limit on all longer names together. Beyond it, a client is told not to cache a key with such a name.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
 /// A sentinel version that is newer than any real one.
@@ -97,7 +99,7 @@ struct Held {
 
 /// What `name` counts against [`LONG_NAMES_BYTES_MAX`].
 fn long_name_bytes(name: &[u8]) -> usize {
-    if name.len() > SHORT_NAME_BYTES { name.len() } else { 0 }
+    if name.len() > UNCOUNTED_NAME_BYTES_MAX { name.len() } else { 0 }
 }
 
 impl Copies {
@@ -174,7 +176,10 @@ impl Copies {
     /// invalidations.
     pub fn hear(&mut self, heard: &Heard, now: UnixMillis) -> Vec<Outdated> {
         self.is_informed = heard.is_informed;
-        let Some(changes) = &heard.changes else { return self.outdate_all() };
+        let Some(changes) = &heard.changes else {
+            let by_name = !self.is_informed && self.copies.len() <= NAMED_INVALIDATIONS_MAX;
+            return if by_name { self.invalidate_by_name() } else { self.outdate_all() };
+        };
         let changes = changes.iter().map(|Change { db, key, version }| (KeyRef::new(*db, key), *version));
         let mut outdated = self.changed_many(changes);
         if !self.is_informed {
@@ -242,6 +247,16 @@ impl Copies {
         });
         self.long_names_bytes = self.copies.values().map(|copy| long_name_bytes(&copy.name)).sum();
         readers.into_iter().map(Outdated::all).collect()
+    }
+
+    /// Like [`Copies::outdate_all`], but names the keys. node-redis applies an invalidation of all keys only
+    /// to the replies that it has already processed, and would cache one that arrives just before it.
+    fn invalidate_by_name(&mut self) -> Vec<Outdated> {
+        let cached = self.copies.iter().filter(|(_, copy)| copy.held.is_some());
+        let named = cached.map(|(&(_, reader), copy)| Outdated::key(reader, copy.name.clone()));
+        let invalidations = named.chain(self.prefixes.keys().copied().map(Outdated::all)).collect();
+        self.outdate_all();
+        invalidations
     }
 
     /// Sets the client's cached value for a key to `held`. Returns an invalidation for the previous value, if
@@ -334,8 +349,21 @@ mod tests {
         assert!(!read(copies, 1, 5, inform));
         assert!(read(copies, 1, 5, |_| ()));
         let heard = Heard { changes: None, is_informed: false };
-        assert_eq!(copies.hear(&heard, NOW), [Outdated::all(Reader(1))]);
+        assert_eq!(copies.hear(&heard, NOW), [outdated(1)]);
         assert!(!read(copies, 1, 5, |_| ()));
+    }
+
+    #[test]
+    fn a_large_table_is_invalidated_without_names() {
+        let copies = &mut informed();
+        for number in 0..=NAMED_INVALIDATIONS_MAX {
+            let name = number.to_string();
+            let key = KeyRef::new(0, name.as_bytes());
+            copies.begin(key, Reader(1), usize::MAX);
+            assert!(copies.read(key.hash64(), Reader(1), Some(&record(5)), NOW));
+        }
+        let heard = Heard { changes: None, is_informed: false };
+        assert_eq!(copies.hear(&heard, NOW), [Outdated::all(Reader(1))]);
     }
 
     #[test]
