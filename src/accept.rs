@@ -83,7 +83,7 @@ fn accept_clients(
     let mut workers = (1..node.mailboxes.len()).cycle();
     let deal = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = workers.next() else { return };
-        let (refusal, permit) = (refusal(node, &shared, &stream), shared.clients.permit());
+        let (refusal, permit) = (refusal(node, &shared, &stream), shared.clients.permits.take());
         let hand_over =
             to_worker(node, worker, |worker, stream| worker.clients().accept(worker, stream, permit));
         match (refusal, &greeter) {
@@ -115,14 +115,13 @@ fn accept_http(
     let (node, shared, exposition) = (Arc::clone(node), Arc::clone(shared), Arc::clone(exposition));
     let mut workers = (1..node.mailboxes.len()).cycle();
     let deal = move |node: &Arc<Node>, stream: TcpStream| {
-        let greeting = greeter.as_ref().map_or(0, Greeter::under_way);
         // Over the limit, close the connection without a response: HTTP clients retry.
-        if shared.http.load(Ordering::Relaxed) + greeting < files::http_part(node.config.load().maxclients)
+        if shared.http.in_use() < files::http_part(node.config.load().maxclients)
             && let Some(worker) = workers.next()
         {
-            let exposition = Arc::clone(&exposition);
+            let (exposition, permit) = (Arc::clone(&exposition), shared.http.take());
             let hand_over = to_worker(node, worker, |worker, stream| {
-                worker.clients().accept_http(worker, stream, exposition);
+                worker.clients().accept_http(worker, stream, permit, exposition);
             });
             secure(greeter.as_ref(), stream, hand_over);
         }
@@ -219,15 +218,14 @@ fn refusal(node: &Node, shared: &Shared, stream: &TcpStream) -> Option<&'static 
     let config = node.config.load();
     // A socket without a peer address is already disconnected.
     let is_stranger = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
-    let refusal = if is_stranger {
-        PROTECTED_MODE_TEXT
-    } else if shared.clients.permits_in_use() >= config.maxclients {
-        TOO_MANY_CLIENTS_TEXT
+    if is_stranger {
+        Some(PROTECTED_MODE_TEXT)
+    } else if shared.clients.permits.in_use() >= config.maxclients {
+        shared.clients.refused.fetch_add(1, Ordering::Relaxed);
+        Some(TOO_MANY_CLIENTS_TEXT)
     } else {
-        return None;
-    };
-    shared.clients.refused.fetch_add(1, Ordering::Relaxed);
-    Some(refusal)
+        None
+    }
 }
 
 fn prepare(node: &Node, stream: &TcpStream) -> io::Result<()> {

@@ -28,8 +28,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub struct Greeter {
     node: Arc<Node>,
     runtime: Handle,
-    /// Cloned by each handshake, so the reference count tracks the handshakes in progress.
-    under_way: Arc<()>,
     lines: Arc<Mutex<Pace>>,
     acceptor: fn(&Credentials) -> Option<&TlsAcceptor>,
 }
@@ -51,12 +49,7 @@ impl Greeter {
         acceptor: fn(&Credentials) -> Option<&TlsAcceptor>,
     ) -> Greeter {
         let (node, runtime) = (Arc::clone(node), runtime.clone());
-        Greeter { node, runtime, under_way: Arc::default(), lines: Arc::default(), acceptor }
-    }
-
-    /// Number of handshakes in progress.
-    pub fn under_way(&self) -> usize {
-        Arc::strong_count(&self.under_way) - 1
+        Greeter { node, runtime, lines: Arc::default(), acceptor }
     }
 
     /// Performs the handshake on `socket` and passes the connection to `hand_over`. If `refusal` is set,
@@ -69,9 +62,8 @@ impl Greeter {
     ) {
         let credentials = self.node.tls.load();
         let acceptor = credentials.as_deref().and_then(self.acceptor).cloned();
-        let (counted, lines) = (Arc::clone(&self.under_way), Arc::clone(&self.lines));
+        let lines = Arc::clone(&self.lines);
         self.runtime.spawn(async move {
-            let _counted = counted;
             let (Some(acceptor), Ok(from)) = (acceptor, socket.peer_addr()) else { return };
             let greeting = tokio::time::timeout(HANDSHAKE_TIME_MAX, greet(&acceptor, socket));
             match (greeting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), refusal) {

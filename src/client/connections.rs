@@ -241,12 +241,18 @@ impl Clients for Connections {
         }
     }
 
-    fn accept_http(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, exposition: Exposition) {
+    fn accept_http(
+        self: Rc<Self>,
+        worker: &Rc<Worker>,
+        stream: Moving,
+        permit: ClientPermit,
+        exposition: Exposition,
+    ) {
         // One without an address is gone.
         if let Ok(stream) = stream.arrive()
             && let Ok(address) = stream.socket().peer_addr()
         {
-            spawn_local(http::serve(Rc::clone(worker), self, (stream, address), exposition));
+            spawn_local(http::serve(Rc::clone(worker), self, (stream, address), permit, exposition));
         }
     }
 

@@ -88,7 +88,7 @@ mod tests {
         let entry = connect(&shared.clients, settings.clone(), 1);
         let config = Config { timeout_seconds, ..Config::default() };
         let now = MonoMicros::default().plus_millis(1_000 + seconds * 1_000);
-        Session::new(0, 0, settings, entry, shared.clients.permit(), Connections::new(0, shared))
+        Session::new(0, 0, settings, entry, shared.clients.permits.take(), Connections::new(0, shared))
             .overdue(now, &config)
             .is_some()
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::client::settings::SessionSettings;
-use crate::worker::clients::ClientPermit;
+use crate::worker::clients::ClientPermits;
 use crate::worker::mailbox::Mailbox;
 
 /// One client connection as its node's other workers see it.
@@ -156,8 +156,8 @@ pub struct Accepted {
 /// All client connections of a node.
 #[derive(Default)]
 pub struct ClientRegistry {
-    /// Shared with every [`ClientPermit`].
-    permits: Arc<()>,
+    /// The connections that count toward `maxclients`.
+    pub permits: ClientPermits,
     next_id: AtomicU64,
     clients: Mutex<BTreeMap<u64, Arc<ClientEntry>>>,
     /// Connections accepted since the node started.
@@ -169,17 +169,6 @@ pub struct ClientRegistry {
 }
 
 impl ClientRegistry {
-    /// Counts a connection toward `maxclients` until the result is dropped.
-    pub fn permit(&self) -> ClientPermit {
-        ClientPermit::new(&self.permits)
-    }
-
-    /// How many connections count toward `maxclients`. Unlike [`ClientRegistry::len`], this includes those that are
-    /// not served yet, and closed ones whose commands are still running.
-    pub fn permits_in_use(&self) -> usize {
-        Arc::strong_count(&self.permits) - 1
-    }
-
     /// A new connection id: 1, 2, 3, …
     pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed) + 1

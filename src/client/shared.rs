@@ -20,6 +20,7 @@ use crate::client::seeing::report::Meter;
 use crate::client::slowlog::SlowLog;
 use crate::client::tracking::Told;
 use crate::client::transaction::GroupKey;
+use crate::worker::clients::ClientPermits;
 
 /// See the module's documentation.
 pub struct Shared {
@@ -27,8 +28,8 @@ pub struct Shared {
     pub users: Users,
     /// How many of them wait because they asked to.
     pub blocked: AtomicUsize,
-    /// How many HTTP connections there are beside them.
-    pub http: AtomicUsize,
+    /// The HTTP connections, which have a limit of their own.
+    pub http: ClientPermits,
     /// Bounds the memory that scripts, transactions, large replies and HTTP uploads hold together.
     pub request_memory: Arc<MemoryBudget>,
     pub metrics: Metrics,
@@ -65,7 +66,7 @@ impl Shared {
         Shared {
             clients: ClientRegistry::default(),
             users: Users::default(),
-            http: AtomicUsize::new(0),
+            http: ClientPermits::default(),
             blocked: AtomicUsize::new(0),
             request_memory: MemoryBudget::new(request_bytes_max),
             metrics: Metrics::new(workers),

@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::net::Moving;
 use crate::worker::{Turn, Worker};
 
-/// One of the `maxclients` connections that a node admits.
+/// One of the limited number of RESP or HTTP connections that a node admits.
 ///
 /// It is held from `accept` until the socket is closed and the last command has ended. Otherwise clients that
 /// disconnect while their commands wait could accumulate file descriptors and memory without limit.
@@ -26,10 +26,20 @@ pub struct ClientPermit {
     _counted: Arc<()>,
 }
 
-impl ClientPermit {
-    /// A permit that counts as one reference to `counter`.
-    pub fn new(counter: &Arc<()>) -> ClientPermit {
-        ClientPermit { _counted: Arc::clone(counter) }
+/// Counts the connections that share one limit.
+#[derive(Default)]
+pub struct ClientPermits(Arc<()>);
+
+impl ClientPermits {
+    /// Counts one connection until the result is dropped.
+    pub fn take(&self) -> ClientPermit {
+        ClientPermit { _counted: Arc::clone(&self.0) }
+    }
+
+    /// The number of permits, including those of connections that are not served yet, and of closed ones
+    /// whose commands are still running.
+    pub fn in_use(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
     }
 }
 
@@ -53,7 +63,13 @@ pub trait Clients {
     fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit);
 
     /// Takes ownership of a new HTTP connection.
-    fn accept_http(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, exposition: Exposition);
+    fn accept_http(
+        self: Rc<Self>,
+        worker: &Rc<Worker>,
+        stream: Moving,
+        permit: ClientPermit,
+        exposition: Exposition,
+    );
 
     /// Closes the connection of client `id`.
     fn kill(&self, id: u64);

@@ -297,3 +297,18 @@ fn a_failed_login_is_in_the_acl_log_and_no_client_text_is_in_the_metrics() {
     let metrics = get(http[0], "/metrics");
     assert!(!metrics.text().contains("HUNTER2") && metrics.text().contains("code=\"OTHER\"} 1"));
 }
+
+#[test]
+fn a_burst_of_connections_does_not_exceed_the_limit() {
+    let (nodes, ports, _dir) = start(1, &["--maxclients", "40"]);
+    nodes[0].freeze_and_wait();
+    let connect = |_| TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
+    let streams: Vec<TcpStream> = (0..100).map(connect).collect();
+    nodes[0].thaw();
+    let is_served = |&(mut stream): &&TcpStream| {
+        stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").is_ok()
+            && stream.read(&mut [0; 1]).is_ok_and(|bytes| bytes == 1)
+    };
+    let served = streams.iter().filter(is_served).count();
+    assert!((1..=10).contains(&served), "{served} connections were served");
+}

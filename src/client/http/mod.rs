@@ -38,7 +38,7 @@ use crate::client::table;
 use crate::config::protected_mode_denies;
 use crate::net::Stream;
 use crate::worker::Worker;
-use crate::worker::clients::Exposition;
+use crate::worker::clients::{ClientPermit, Exposition};
 
 /// How long a client may take to send the head of a request, also the next one; and how long nothing may move on a connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(75);
@@ -86,11 +86,10 @@ pub async fn serve(
     worker: Rc<Worker>,
     connections: Rc<Connections>,
     (stream, from): (Stream, SocketAddr),
+    _permit: ClientPermit,
     exposition: Exposition,
 ) {
     let front = Rc::new(Front { worker, connections, from: from.ip(), exposition });
-    let shared = Arc::clone(&front.connections.shared);
-    shared.http.fetch_add(1, Ordering::Relaxed);
     let service = service_fn(|request| {
         let front = Rc::clone(&front);
         async move { Ok::<_, Infallible>(front.answer(request).await) }
@@ -105,7 +104,6 @@ pub async fn serve(
     if let Err(error) = server.serve_connection(TokioIo::new(Box::pin(stream)), service).await {
         tracing::debug!(client = %from, %error, "an HTTP connection has ended");
     }
-    shared.http.fetch_sub(1, Ordering::Relaxed);
 }
 
 impl Front {
