@@ -1,7 +1,7 @@
 //! Benchmarks of the store: commits, row cache reads, memtable and block cache reads, and scans.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads]`
-#![allow(clippy::indexing_slicing, reason = "a benchmark that is wrong may stop")]
+#![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::time::{Duration, Instant};
 
@@ -52,7 +52,7 @@ fn main() {
     let store = Store::open(&options(dir.path())).expect("a store");
     if arguments.get(2).is_some_and(|what| what == "hot") {
         fill(&store, 100_000);
-        measure("placing keys alone", || placed_keys(time / 2));
+        measure("ring position only", || placed_keys(time / 2));
         measure("read, row cache, warm 100 k keys", || hot_reads(&store, time));
         return;
     }
@@ -62,7 +62,7 @@ fn main() {
         });
         return;
     }
-    measure("batch push alone", || push_alone(time / 4));
+    measure("batch push only", || push_alone(time / 4));
     measure("commit, 16 rows of 64 B", || on_threads(threads, |thread| commits(&store, thread, time, BATCH)));
     measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, time / 2, 1)));
     println!("{:?}", store.stats());

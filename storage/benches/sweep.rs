@@ -21,7 +21,7 @@ fn main() {
         return case(1_000, 1_000);
     }
     println!(
-        "| keys due | keys that expire later | swept in | per key | a pass with nothing due | MB before, after, merged |"
+        "| keys due | keys that expire later | swept in | per key | a pass with nothing due | MB before, after, compacted |"
     );
     println!("|---|---|---|---|---|---|");
     for (due, later) in [(10_000, 0), (10_000, 1_000_000), (100_000, 0), (100_000, 1_000_000), (1_000_000, 0)]
@@ -39,7 +39,7 @@ fn case(due: u64, later: u64) {
     store.compact().expect("a compaction");
     let before = store.stats().engine.table_bytes;
     let (swept, took) = sweep(&store);
-    assert_eq!(swept as u64, due, "all that is due is swept");
+    assert_eq!(swept as u64, due, "every expired key is swept");
     let (_, idle) = sweep(&store);
     let unmerged = store.stats().engine.table_bytes;
     store.compact().expect("a compaction");

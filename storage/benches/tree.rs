@@ -5,7 +5,7 @@
 //!
 //! A million keys spread over the ring model a small node (61 keys per slot). A million keys in 16 of the
 //! 16,384 slots are a sample of a node with a billion keys.
-#![allow(clippy::indexing_slicing, reason = "a benchmark that is wrong may stop")]
+#![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -105,12 +105,12 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
         share(rows)
     );
     // This makes every non-empty slot stale and changes nothing else.
-    store.set_horizons(&[Version { hlc: Hlc(1), node: 0 }]).expect("a horizon");
+    store.set_horizons(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
     let before = store.tree_stats();
-    timed("build from nothing, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
+    timed("full rebuild, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
     let after = store.tree_stats();
     println!("  ({} keys in {} slots)", after.keys_hashed - before.keys_hashed, before.stale_slots);
-    timed("sum of the ring, nothing dirty", || store.tree_sums(&[PrefixRange::ALL])).expect("sums");
+    timed("digest of the ring, nothing dirty", || store.tree_sums(&[PrefixRange::ALL])).expect("digests");
     let slots: Vec<Slot> = {
         let mut slots: Vec<Slot> = (0..256).map(|number| slot_of(&key(number))).collect();
         slots.sort_unstable();
@@ -118,8 +118,8 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
         slots
     };
     let parts: Vec<PrefixRange> = slots.iter().flat_map(|slot| sixteenths(*slot)).collect();
-    timed(&format!("{} sums of sixteenths of slots, nothing dirty", parts.len()), || {
-        store.tree_sums(&parts).expect("sums")
+    timed(&format!("{} segment digests, nothing dirty", parts.len()), || {
+        store.tree_sums(&parts).expect("digests")
     });
     put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
     let dirty = store.tree_stats();
@@ -129,7 +129,7 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
     .expect("hashing");
     println!("  ({} keys)", store.tree_stats().keys_hashed - dirty.keys_hashed);
     drop(store);
-    timed("open, trees there", || drop(open(dir.path())));
+    timed("open with existing trees", || drop(open(dir.path())));
 }
 
 fn sixteenths(slot: Slot) -> impl Iterator<Item = PrefixRange> {
@@ -151,9 +151,9 @@ fn commits_beside_hashing(time: Duration) {
     let mut hlc = 2;
     for round in 0..3 {
         for (name, pace) in [
-            ("no hashing", Some(0)),
+            ("disabled", Some(0)),
             ("all segments in 10 min", Some(SEGMENTS_PER_SECOND)),
-            ("all the time", None),
+            ("continuously", None),
         ] {
             let before = store.tree_stats();
             let rows = commits(&store, time, hlc, pace);

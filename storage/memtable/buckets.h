@@ -1,18 +1,19 @@
-// The memtable of the rows, as a data structure: sorted lists in buckets, by the position that every row's key begins with.
+// The data structure of the row memtable: an array of buckets, each a sorted list, indexed by ring position.
 //
-// RocksDB's own memtable is a skip list. An insert of a random key compares some twenty entries there, and waits for
-// memory at half of them: it was the dearest part of a write. But the keys of rows begin with 32 bits that are spread
-// evenly, a slot and a hash (storage/src/encode.rs). The first of them choose a bucket here, which holds an entry or
-// two: the same order as a skip list has, so that flushes and scans walk on from one bucket to the next, found like in
-// a hash table.
+// RocksDB's default memtable is a skip list. Inserting a random key compares about twenty entries, and half
+// of the comparisons miss the CPU cache, which made it the most expensive part of a write. Row keys begin
+// with 32 uniformly distributed bits, a slot and a hash (storage/src/encode.rs). Here the leading bits select
+// a bucket, which holds one or two entries. Lookups are as fast as in a hash table, but buckets are in key
+// order, so flushes and scans iterate from one bucket to the next.
 //
-// Where keys do share their first bits (all in one slot, or the many rows of one key) a list would grow long. One that is
-// found to have more than kListMax entries becomes a skip list with a tower of its own (Pugh, "Skip Lists: A Probabilistic
-// Alternative to Balanced Trees", 1990), which later entries join. So an insert costs O(log n) at worst.
+// If many keys share their leading bits (one hot slot, or the rows of one key), a list would grow long. A
+// list that is found to exceed kListMax entries is converted to a skip list (Pugh, "Skip Lists: A
+// Probabilistic Alternative to Balanced Trees", 1990), whose head links are its "tower". So an insert costs
+// O(log n) at worst.
 //
-// There is one writer at a time, which RocksDB sees to (allow_concurrent_memtable_write=false): with inserts as short as
-// these, sharing them out takes longer. Readers take no locks: nothing is ever removed, an entry is complete before the
-// link to it is, and on the lowest level before on higher ones.
+// RocksDB guarantees a single writer (allow_concurrent_memtable_write=false); inserts are too short to
+// benefit from concurrency. Readers take no locks: entries are never removed, an entry is fully written
+// before it is linked, and it is linked on the lowest level first.
 
 #pragma once
 
@@ -31,16 +32,16 @@ namespace gyre {
 
 using rocksdb::Slice;
 
-// A list of more entries gets a tower.
+// A list with more entries is converted to a skip list.
 constexpr int kListMax = 16;
-// Whoever is put at the front of a list does not see how long it is: one entry in kBranching^2, which has as many levels
-// as this, looks.
-constexpr int kLookingLevels = 3;
+// An insert at the front of a list does not learn the list's length. So entries with at least this many
+// levels (one in kBranching^2) check the length explicitly.
+constexpr int kLengthCheckLevels = 3;
 // Levels of a tower: enough for kBranching^12 entries.
 constexpr int kLevels = 12;
-// One of so many entries of a level is in the next, too.
+// One in this many entries of a level is also linked on the next level.
 constexpr uint32_t kBranching = 4;
-// Bits of the position: what a bucket can be chosen by.
+// Number of leading key bits available for selecting a bucket.
 constexpr int kPositionBits = 32;
 // Sequence number and type, which follow the key of a row.
 constexpr size_t kTrailerBytes = 8;
@@ -48,7 +49,8 @@ constexpr size_t kTrailerBytes = 8;
 struct Node;
 using Link = std::atomic<Node*>;
 
-// An entry: its links, then its key and value as RocksDB lays them out. The links of higher levels lie before it.
+// An entry: its lowest link, then its key and value in RocksDB's layout. The links of higher levels precede
+// it in memory.
 struct Node {
   Link next;
 
@@ -65,12 +67,12 @@ struct Node {
   }
 };
 
-// Where the levels of a bucket that has become a skip list begin.
+// The head links of a bucket that was converted to a skip list, one per level.
 struct Tower {
   Link first[kLevels];
 };
 
-// What a bucket holds is a list's first entry, or with the lowest bit set its tower.
+// A bucket is a tagged pointer: to the first entry of a list or, if the lowest bit is set, to a tower.
 inline Tower* TowerIn(Node* bucket) {
   const auto bits = reinterpret_cast<uintptr_t>(bucket);
   return (bits & 1) != 0 ? reinterpret_cast<Tower*>(bits - 1) : nullptr;
@@ -102,12 +104,12 @@ class Buckets {
         occupied_(new std::atomic<uint64_t>[words_]()) {}
 
   size_t count() const { return count_; }
-  // What is not the allocator's.
+  // The memory that is not accounted for by the allocator.
   size_t MemoryUsage() const { return count_ * sizeof(Link) + words_ * sizeof(uint64_t); }
   Slice KeyOf(const Node* node) const { return compare_.decode_key(node->Key()); }
   bool IsAt(const Node* node, const Slice& key) const { return node != nullptr && compare_(node->Key(), key) == 0; }
 
-  // Memory for an entry of so many bytes.
+  // Allocates an entry of `bytes` bytes.
   char* Allocate(size_t bytes) {
     const int levels = RandomLevels();
     const size_t above = sizeof(Link) * static_cast<size_t>(levels - 1);
@@ -120,24 +122,24 @@ class Buckets {
     return const_cast<char*>(node->Key());
   }
 
-  // Takes in an entry that lies in memory of `Allocate`. One thread at a time.
+  // Inserts an entry that was returned by `Allocate`. Not thread-safe with other inserts.
   void Insert(const char* entry) {
     Node* const node = Node::Of(entry);
     const Slice key = KeyOf(node);
     const size_t bucket = BucketOf(key);
     Node* const first = buckets_[bucket].load(std::memory_order_relaxed);
     if (Tower* const tower = TowerIn(first)) {
-      return Join(tower, node, key);
+      return InsertIntoSkipList(tower, node, key);
     }
-    if (node->StashedLevels() >= kLookingLevels && IsLong(first)) {
-      return Join(Raise(bucket, first), node, key);
+    if (node->StashedLevels() >= kLengthCheckLevels && IsLong(first)) {
+      return InsertIntoSkipList(ConvertToSkipList(bucket, first), node, key);
     }
     Link* before = &buckets_[bucket];
     Node* after = first;
     int walked = 0;
     while (Precedes(after, &key)) {
       if (++walked > kListMax) {
-        return Join(Raise(bucket, first), node, key);
+        return InsertIntoSkipList(ConvertToSkipList(bucket, first), node, key);
       }
       before = &after->next;
       after = before->load(std::memory_order_relaxed);
@@ -150,7 +152,7 @@ class Buckets {
     }
   }
 
-  // The bucket of a key, which its trailer follows. A key shorter than a position sorts as if zeros followed it.
+  // The bucket of an internal key (user key and trailer). A key shorter than a position is padded with zeros.
   size_t BucketOf(const Slice& internal_key) const {
     const size_t bytes = std::min(internal_key.size() - kTrailerBytes, size_t{kPositionBits / 8});
     uint64_t position = 0;
@@ -160,14 +162,14 @@ class Buckets {
     return position >> shift_;
   }
 
-  // The first entry of `bucket`, and likewise below: null if there is none.
+  // The first entry of `bucket`. This and the following lookups return null if there is no such entry.
   Node* First(size_t bucket) const {
     Node* const first = buckets_[bucket].load(std::memory_order_acquire);
     Tower* const tower = TowerIn(first);
     return tower != nullptr ? tower->first[0].load(std::memory_order_acquire) : first;
   }
 
-  // The last entry of `bucket` that sorts before `key`, of all entries if that is null.
+  // The last entry of `bucket` that sorts before `key`, or its last entry if `key` is null.
   Node* Before(size_t bucket, const Slice* key) const {
     Node* at = nullptr;
     Node* next = buckets_[bucket].load(std::memory_order_acquire);
@@ -190,7 +192,7 @@ class Buckets {
   Node* AtOrAfter(size_t bucket, const Slice& key) const {
     Node* const before = Before(bucket, &key);
     Node* at = before != nullptr ? before->next.load(std::memory_order_acquire) : First(bucket);
-    // Past what was inserted meanwhile.
+    // Skip entries that were inserted concurrently.
     while (Precedes(at, &key)) {
       at = at->next.load(std::memory_order_acquire);
     }
@@ -225,7 +227,7 @@ class Buckets {
   }
 
  private:
-  // Whether a list is to become a skip list.
+  // Whether a list is long enough to be converted to a skip list.
   static bool IsLong(Node* first) {
     int entries = 0;
     for (Node* at = first; at != nullptr && entries <= kListMax; at = at->next.load(std::memory_order_relaxed)) {
@@ -234,26 +236,26 @@ class Buckets {
     return entries > kListMax;
   }
 
-  // Turns the list of `bucket`, which begins with `first`, into a skip list that has nobody in its upper levels yet.
-  Tower* Raise(size_t bucket, Node* first) {
+  // Converts the list of `bucket`, which begins with `first`, to a skip list whose upper levels are empty.
+  Tower* ConvertToSkipList(size_t bucket, Node* first) {
     auto* const tower = new (allocator_->AllocateAligned(sizeof(Tower))) Tower();
     tower->first[0].store(first, std::memory_order_relaxed);
     buckets_[bucket].store(Tagged(tower), std::memory_order_release);
     return tower;
   }
 
-  // The link that follows `before` on `level`: the tower's, if that is null.
+  // The link after `before` on `level`, or the tower's link if `before` is null.
   static Link& After(Tower* tower, Node* before, int level) {
     return before != nullptr ? before->Next(level) : tower->first[level];
   }
 
-  // Whether there is a `node`, and it sorts before `key`. Everything sorts before no key.
+  // Whether `node` is not null and sorts before `key`. A null key sorts after all entries.
   bool Precedes(const Node* node, const Slice* key) const {
     if (node == nullptr || key == nullptr) {
       return node != nullptr;
     }
-    // Rows sort by their bytes, and RocksDB takes three calls to say so. It is asked only where the trailer decides, or
-    // where the length before the key has more than one byte.
+    // Keys are ordered bytewise, and RocksDB's comparator costs three function calls. Use it only if the user
+    // keys are equal, or if the length prefix has more than one byte.
     const auto bytes = static_cast<uint8_t>(*node->Key());
     const Slice other(key->data(), key->size() - kTrailerBytes);
     const int order = bytes < 0x80 ? Slice(node->Key() + 1, bytes - kTrailerBytes).compare(other) : 0;
@@ -272,7 +274,7 @@ class Buckets {
   }
 
   // Links `node` into a skip list.
-  void Join(Tower* tower, Node* node, const Slice& key) {
+  void InsertIntoSkipList(Tower* tower, Node* node, const Slice& key) {
     const int levels = node->StashedLevels();
     Link* links[kLevels];
     Node* before = nullptr;
@@ -292,7 +294,7 @@ class Buckets {
   const size_t count_;
   const std::unique_ptr<Link[]> buckets_;
   const size_t words_;
-  // A bit for each bucket with entries, so that a walk does not look at all the others.
+  // One bit per non-empty bucket, so that iteration skips empty buckets quickly.
   const std::unique_ptr<std::atomic<uint64_t>[]> occupied_;
 };
 

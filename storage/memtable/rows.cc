@@ -1,12 +1,12 @@
-// The memtable of the rows (buckets.h) as RocksDB's MemTableRep. README.md says what it is for.
+// Adapts the row memtable (buckets.h) to RocksDB's MemTableRep interface. See README.md for its purpose.
 //
-// It is named "GyreRows" in option strings: "memtable_factory={id=GyreRows;buckets=8192}". Linking this file into a
-// program makes it known there.
+// Linking this file registers the memtable as "GyreRows", for option strings such as
+// "memtable_factory={id=GyreRows;buckets=8192}".
 
 #include "rocksdb/version.h"
 
 #if ROCKSDB_MAJOR != 11 || ROCKSDB_MINOR != 8
-#error "Gyre's memtable is written for RocksDB 11.8, and this is another: storage/memtable/README.md says what to do"
+#error "Gyre's memtable requires RocksDB 11.8; see storage/memtable/README.md for how to upgrade"
 #endif
 
 #include <algorithm>
@@ -34,7 +34,7 @@ using rocksdb::Slice;
 constexpr size_t kBucketsDefault = 8192;
 constexpr size_t kBucketsMax = size_t{1} << 24;
 
-// Walks the buckets in their order, and each bucket's entries in theirs.
+// Iterates over all entries in key order, bucket by bucket.
 class RowsIterator final : public MemTableRep::Iterator {
  public:
   explicit RowsIterator(const Buckets* rows) : rows_(rows) {}
@@ -42,17 +42,17 @@ class RowsIterator final : public MemTableRep::Iterator {
   bool Valid() const override { return node_ != nullptr; }
   const char* key() const override { return node_->Key(); }
 
-  void Next() override { Settle(node_->next.load(std::memory_order_acquire)); }
+  void Next() override { MoveToOrNext(node_->next.load(std::memory_order_acquire)); }
 
   void Prev() override {
     const Slice now = rows_->KeyOf(node_);
-    SettleBack(rows_->Before(bucket_, &now));
+    MoveToOrPrevious(rows_->Before(bucket_, &now));
   }
 
   void Seek(const Slice& internal_key, const char* memtable_key) override {
     const Slice target = Target(internal_key, memtable_key);
     bucket_ = rows_->BucketOf(target);
-    Settle(rows_->AtOrAfter(bucket_, target));
+    MoveToOrNext(rows_->AtOrAfter(bucket_, target));
   }
 
   void SeekForPrev(const Slice& internal_key, const char* memtable_key) override {
@@ -62,18 +62,18 @@ class RowsIterator final : public MemTableRep::Iterator {
     if (rows_->IsAt(found, target)) {
       node_ = found;
     } else {
-      SettleBack(rows_->Before(bucket_, &target));
+      MoveToOrPrevious(rows_->Before(bucket_, &target));
     }
   }
 
   void SeekToFirst() override {
     bucket_ = 0;
-    Settle(rows_->First(bucket_));
+    MoveToOrNext(rows_->First(bucket_));
   }
 
   void SeekToLast() override {
     bucket_ = rows_->count() - 1;
-    SettleBack(rows_->Last(bucket_));
+    MoveToOrPrevious(rows_->Last(bucket_));
   }
 
  private:
@@ -81,16 +81,17 @@ class RowsIterator final : public MemTableRep::Iterator {
     return memtable_key != nullptr ? rocksdb::GetLengthPrefixedSlice(memtable_key) : internal_key;
   }
 
-  // At `node` of this bucket, or if there is none at the first of a later one.
-  void Settle(Node* node) {
+  // Moves to `node` in the current bucket or, if it is null, to the first entry of the next non-empty bucket.
+  void MoveToOrNext(Node* node) {
     while (node == nullptr && rows_->NextOccupied(&bucket_)) {
       node = rows_->First(bucket_);
     }
     node_ = node;
   }
 
-  // At `node` of this bucket, or if there is none at the last of an earlier one.
-  void SettleBack(Node* node) {
+  // Moves to `node` in the current bucket or, if it is null, to the last entry of the previous non-empty
+  // bucket.
+  void MoveToOrPrevious(Node* node) {
     while (node == nullptr && rows_->PreviousOccupied(&bucket_)) {
       node = rows_->Last(bucket_);
     }

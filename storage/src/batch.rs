@@ -385,7 +385,7 @@ impl Batch {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }
 
-    /// Returns the scratch buffer and the encoded rows, in groups of `at_a_time`.
+    /// Returns the scratch buffer and the encoded rows, in groups of `chunk_size`.
     pub(crate) fn staged(
         &mut self,
         at_a_time: usize,

@@ -89,7 +89,7 @@ pub(crate) struct RowCache {
 pub(crate) struct Begun {
     /// Whether the row is the first of its key.
     is_first: bool,
-    /// The group's `begun` counter, if no other row of the group was in flight.
+    /// The group's `started` counter, if no other row of the group was in flight.
     alone_at: Option<u64>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) enum Lookup {
 /// The state of a key's group before the engine was read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
-    /// The group's `begun` counter, if no row was in flight.
+    /// The group's `started` counter, if no row was in flight.
     quiet_at: Option<u64>,
 }
 
@@ -229,7 +229,7 @@ impl RowCache {
         record
     }
 
-    /// Registers a row that is about to be written to the engine. `is_known` is the result of
+    /// Registers a row that is about to be written to the engine. `may_exist` is the result of
     /// [`RowCache::knows`].
     pub(crate) fn begin(&self, hash: u64, is_known: bool) -> Begun {
         let group = &self.groups[GroupAt::of(hash).group];
@@ -248,7 +248,7 @@ impl RowCache {
     }
 
     /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry
-    /// under `counted`, or `None` if it is known to be unchanged. `scratch` is a reusable buffer.
+    /// under `visibility`, or `None` if it is known to be unchanged. `scratch` is a reusable buffer.
     pub(crate) fn finish(
         &self,
         hash: u64,
@@ -405,7 +405,7 @@ impl RowCache {
 }
 
 impl Stripe {
-    /// Merges `row` into the key's entry. Creates a missing entry if `is_whole`, meaning that the row is the
+    /// Merges `row` into the key's entry. Creates a missing entry if `is_complete_record`, meaning that the row is the
     /// key's whole record. Returns the change in effective expiry if an entry existed.
     fn merge(
         &mut self,

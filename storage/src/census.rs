@@ -2,12 +2,12 @@
 //!
 //! The row cache usually tells a commit the previous state of a key. The commit then applies the difference,
 //! and the counts stay exact. If the previous state is unknown (the entry was evicted), the commit assumes
-//! that the key already existed, and the slot is *in doubt* until it is recounted. After a restart every slot
+//! that the key already existed, and the slot is *inexact* until it is recounted. After a restart every slot
 //! is *uncounted*. Recounts are optimistic: the caller registers first ([`Census::begin`]), and the result is
 //! discarded if the slot changed in the meantime.
 //!
 //! Keys also expire without a write. Each slot is counted as of some time, and records the earliest and
-//! latest expiry among its keys. Between those two times the slot is also in doubt. The expiry sweeper
+//! latest expiry among its keys. Between those two times the slot is also inexact. The expiry sweeper
 //! subtracts keys that have expired.
 
 use std::sync::Arc;
@@ -196,7 +196,7 @@ impl Census {
         counts.candidates = SlotSet::all();
     }
 
-    /// Applies `changes`, which were computed under the flush versions `horizons`.
+    /// Applies `changes`, which were computed under the flush versions `flush_versions`.
     pub(crate) fn apply(&self, changes: &[(Slot, u8, Change)], horizons: &Arc<Vec<Version>>) {
         if changes.is_empty() {
             return;
@@ -210,7 +210,7 @@ impl Census {
         }
     }
 
-    /// Installs new flush versions. All commits that began before `horizons` took effect must have been
+    /// Installs new flush versions. All commits that began before `flush_versions` took effect must have been
     /// applied. `newest` is the highest timestamp of any row, read after that point.
     pub(crate) fn flush(&self, horizons: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
@@ -269,7 +269,7 @@ impl Census {
         Begun(run.iter().map(|slot| (slot, changes(slot))).collect())
     }
 
-    /// Completes a recount of the keys that were live at `now` under the flush versions `horizons`. All
+    /// Completes a recount of the keys that were live at `now` under the flush versions `flush_versions`. All
     /// commits that the recount may have seen must have been applied. Slots that changed since the recount
     /// began keep their counts.
     pub(crate) fn settle(
@@ -398,7 +398,7 @@ impl Counts {
 }
 
 impl SlotState {
-    /// Records a change, and lowers the slot's accuracy to at most `known`.
+    /// Records a change, and lowers the slot's accuracy to at most `accuracy`.
     fn doubt(&mut self, known: Known) {
         self.changes = self.changes.wrapping_add(1);
         self.known = self.known.min(known);

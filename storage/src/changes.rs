@@ -153,7 +153,7 @@ mod tests {
         let Changes { next, .. } = log.since(next);
         log.add(changes(0..most + 1));
         log.add(changes(0..1));
-        assert!(log.log.lock().changes.is_empty(), "nobody asks any more");
+        assert!(log.log.lock().changes.is_empty(), "recording stops when the log is no longer polled");
         assert_eq!(known(&log, next + most + 1), None);
     }
 }

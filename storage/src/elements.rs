@@ -1,6 +1,6 @@
 //! The elements of a hash, set, sorted set, list or stream, as a CRDT: a last-write-wins (LWW) element map.
 //!
-//! Each element has an [element ID](Place) within its key, and the newest row for an ID wins. So writes to
+//! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes to
 //! different elements on both sides of a partition all survive. The key's register supersedes every element
 //! row that is not newer, so DEL and SET write one row regardless of the number of elements.
 //!
@@ -40,7 +40,7 @@ use sequence::{Key, Sequence};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Collection-wide metadata: the expiry at ID 0, and [trim watermarks](floors) at other IDs.
+    /// Collection-wide metadata: the expiry at ID 0, and [trim watermarks](watermarks) at other IDs.
     Head = 0,
     Hash = 1,
     Set = 2,
@@ -135,7 +135,7 @@ impl Place {
     }
 }
 
-/// Length of an [encoded element ID](Place::put).
+/// Length of an [encoded element ID](ElementId::put).
 const PLACE_BYTES: usize = 17;
 
 /// The expiry of a collection.
@@ -170,7 +170,7 @@ pub struct Elements {
     /// Rows at or below this version are superseded.
     base: Version,
     bytes: usize,
-    /// For a [projection](Elements::excerpt): one bit for each kind that has omitted elements.
+    /// For a [projection](Elements::projection): one bit for each kind that has omitted elements.
     others: u8,
 }
 
@@ -191,7 +191,7 @@ const ORDERED_FROM: usize = 1_024;
 pub(crate) const ELEMENT_BYTES: usize = size_of::<Element>() + 24;
 
 impl Elements {
-    /// Merges the row with `version` at `place`, and returns whether anything changed. `content` is the
+    /// Merges the row with `version` at `id`, and returns whether anything changed. `content` is the
     /// name's length (varint), the name and the value, or `None` for a tombstone.
     pub fn put(&mut self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
         if version <= self.base {
@@ -220,13 +220,13 @@ impl Elements {
         }
     }
 
-    /// Sets or deletes the element at `place` unconditionally, for a command that changes it twice under one
+    /// Sets or deletes the element at `id` unconditionally, for a command that changes it twice under one
     /// version.
     pub fn force(&mut self, place: Place, version: Version, element: Option<&Element>) {
         self.put_over(place, version, element.cloned(), |_| true);
     }
 
-    /// Replaces the row at `place` if there is none, or if `is_over` holds for its version.
+    /// Replaces the row at `id` if there is none, or if `should_replace` holds for its version.
     fn put_over(
         &mut self,
         place: Place,
@@ -273,7 +273,7 @@ impl Elements {
         self.newest = self.newest.max(version);
     }
 
-    /// The version of the tombstone at `place`.
+    /// The version of the tombstone at `id`.
     fn buried(&self, place: Place) -> Option<Version> {
         self.dead.get(&place).map(|(_, version)| *version)
     }
@@ -283,7 +283,7 @@ impl Elements {
         self.bytes += ELEMENT_BYTES / 2;
     }
 
-    /// Removes the tombstone at `place`.
+    /// Removes the tombstone at `id`.
     fn exhume(&mut self, place: Place) {
         self.dead.remove(&place);
         self.bytes -= ELEMENT_BYTES / 2;
@@ -306,14 +306,14 @@ impl Elements {
         }
     }
 
-    /// Removes the live element at `place`, if any.
+    /// Removes the live element at `id`, if any.
     fn forget(&mut self, place: Place) {
         if let Some(former) = self.living.remove(&place) {
             self.forgotten(former);
         }
     }
 
-    /// Removes `former` from the counts, the digest and the score index.
+    /// Removes `previous` from the counts, the digest and the score index.
     fn forgotten(&mut self, former: Element) {
         if let Some(count) = self.counts.get_mut(former.place.kind as usize) {
             *count -= 1;
@@ -336,8 +336,8 @@ impl Elements {
         self.bytes += ELEMENT_BYTES + content.len();
     }
 
-    /// Counts and digests the only row of `place` without storing it, for a
-    /// [summary](crate::read::large::Large::summary).
+    /// Counts and digests the only row of `id` without storing it, for a
+    /// [summary](crate::read::large::LargeKeyReader::summary).
     pub(crate) fn count(&mut self, place: Place, version: Version, content: Option<&[u8]>) {
         self.note(version);
         content.into_iter().for_each(|content| self.tally(place, version, content));
@@ -381,7 +381,7 @@ impl Elements {
         }
     }
 
-    /// A projection: the rows at `places`, and a mask of the kinds that have omitted elements.
+    /// A projection: the rows at `ids`, and a mask of the kinds that have omitted elements.
     #[must_use]
     pub fn excerpt(&self, places: impl Iterator<Item = Place>) -> Elements {
         let (mut excerpt, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
@@ -488,7 +488,7 @@ impl Elements {
         self.counts.iter().take(kind as usize).sum()
     }
 
-    /// The live element at `place`.
+    /// The live element at `id`.
     pub fn get(&self, place: Place) -> Option<&Element> {
         (self.len(place.kind) > 0).then(|| self.living.get(&place))?
     }
@@ -510,7 +510,7 @@ impl Elements {
         self.living.iter_from(from).take_while(move |element| element.place.kind == kind)
     }
 
-    /// Number of elements of the same kind that sort before `place`.
+    /// Number of elements of the same kind that sort before `id`.
     pub fn rank_of(&self, place: Place) -> usize {
         self.living.rank(&place) - self.first(place.kind)
     }
@@ -568,7 +568,7 @@ impl Elements {
         deadline.chain(floors)
     }
 
-    /// The version of the element or tombstone at `place`, if there is one.
+    /// The version of the element or tombstone at `id`, if there is one.
     pub fn version_of(&self, place: Place) -> Option<Version> {
         if place == Place::DEADLINE {
             return self.deadline.as_ref().map(|(version, _)| *version);
@@ -580,7 +580,7 @@ impl Elements {
         self.get(place).map(|element| element.version).or_else(|| self.buried(place))
     }
 
-    /// Whether any tombstone has a timestamp at or below `horizon`.
+    /// Whether any tombstone has a timestamp at or below `gc_watermark`.
     pub fn has_dead(&self, horizon: Hlc) -> bool {
         self.dead.iter_from(0).any(|(_, version)| version.hlc <= horizon)
     }

@@ -1,7 +1,8 @@
 //! The on-disk encoding of rows as engine key-value pairs.
 //!
 //! ```text
-//! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8 | [actor u64 BE ∣ place u8, u128 BE] | !hlc u64 BE | !node u64 BE
+//! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8 | [actor u64 BE ∣ element ID u8, u128 BE]
+//!            | !hlc u64 BE | !node u64 BE
 //! row value  kind and flags u8 | [expiry ms u64 BE] | payload
 //! part key   prefix | db | key length | key | 5 | index u32 BE | !hlc u64 BE | !node u64 BE    (value as that of a row)
 //! expiry key expiry ms u64 BE | row key                                                   (value empty)
@@ -39,7 +40,7 @@ const BODY_VALUE: u8 = 2;
 const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
-/// The form's code is added to this.
+/// The code of the string encoding is added to this.
 const BODY_FORMED: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
@@ -187,12 +188,12 @@ pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
 
 /// Decodes a row key.
 pub(crate) fn decode_row_key(bytes: &[u8]) -> Result<RowKey<'_>, StorageError> {
-    row_key(bytes).ok_or_else(|| StorageError::damaged("a row key does not parse"))
+    row_key(bytes).ok_or_else(|| StorageError::damaged("malformed row key"))
 }
 
 /// Decodes a row value.
 pub(crate) fn decode_row_value(bytes: &[u8]) -> Result<RowValue<'_>, StorageError> {
-    row_value(bytes).ok_or_else(|| StorageError::damaged("a row value does not parse"))
+    row_value(bytes).ok_or_else(|| StorageError::damaged("malformed row value"))
 }
 
 /// Assembles a row from its decoded key and value. `key` must be the key that the row belongs to.
@@ -309,7 +310,7 @@ pub(crate) fn decode_expiry_key(bytes: &[u8]) -> Result<(UnixMillis, RowKey<'_>)
     let parts = bytes
         .split_first_chunk::<8>()
         .and_then(|(at, key)| Some((UnixMillis(u64::from_be_bytes(*at)), row_key(key)?)));
-    parts.ok_or_else(|| StorageError::damaged("an expiry key does not parse"))
+    parts.ok_or_else(|| StorageError::damaged("malformed key in the expiry index"))
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Creates a database in the new directory `to` that contains all earlier writes.
     fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
-        Err(StorageError::Failed { what: "this engine has no files".into() })
+        Err(StorageError::Failed { what: "the in-memory engine does not support checkpoints".into() })
     }
 
     /// Flushes the memtables and runs a full compaction, dropping superseded rows. For tests and maintenance.

@@ -8,20 +8,20 @@ pub enum StorageError {
     /// An earlier write or sync failed, so no further write may be acknowledged, and every later commit is
     /// rejected. The node must stop serving writes. Only a restart, after the disk has been fixed, clears
     /// this state.
-    #[error("storage is poisoned since a write failed: {reason}")]
+    #[error("storage rejects all writes until the node restarts, because a write failed: {reason}")]
     Poisoned { reason: String },
     /// The disk is full. Nothing was written, and the write may be retried once space is available.
     #[error("the disk is full: {what}")]
     Full { what: String },
     /// Data on disk is corrupt. This read fails, but other keys may be intact.
-    #[error("damaged data on disk: {what}")]
+    #[error("corrupt data on disk: {what}")]
     Damaged {
         /// A description of the corruption.
         what: String,
     },
     /// This node may have lost some of the requested rows, and anti-entropy has not restored them yet. Read
     /// from other replicas.
-    #[error("rows may be lost here, and have not come back from other replicas yet")]
+    #[error("this replica may have lost rows, and anti-entropy has not restored them yet")]
     Incomplete,
     /// The directory uses another version of the on-disk format. Its data was not modified.
     #[error(
@@ -37,7 +37,7 @@ pub enum StorageError {
     #[error("the data directory {} is in use by another process", dir.display())]
     InUse { dir: PathBuf },
     /// The operating system or the engine failed to perform a read or to open the directory.
-    #[error("storage failed: {what}")]
+    #[error("storage error: {what}")]
     Failed { what: String },
 }
 

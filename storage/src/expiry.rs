@@ -21,7 +21,7 @@ pub struct Due {
     pub version: Version,
 }
 
-/// A position in the expiry index, from which [`Store::expired_behind`](crate::Store::expired_behind)
+/// A position in the expiry index, from which [`Store::expired_behind`](crate::Store::expired_after)
 /// continues.
 #[derive(Clone, Debug)]
 pub struct ExpiryCursor(pub(crate) Vec<u8>);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! hint key    target u64 BE | prefix u32 BE | db u8 | key        in the hints family, written blindly
-//! hint value  missed timestamp u64 BE | stamp u64 BE
+//! hint value  missed timestamp u64 BE | sequence u64 BE
 //! mark        "storage.mark.NNNNN" (slot) = timestamp, u64 BE    in the meta family, written blindly
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! timestamp.
 //!
 //! A hint is removed only if its value still equals the one that was replayed. Every write of a hint assigns
-//! a new sequence number (`stamp`), so an equal value means that no write was missed since, even if hints for
+//! a new sequence number (`sequence`), so an equal value means that no write was missed since, even if hints for
 //! older rows arrive later.
 //!
 //! Removal of hints, repair marks or fallback rows is optimistic ([`Removal`]). The remover first reads them,
@@ -136,7 +136,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
         let (missed, stamp) = (Hlc(u64::from_be_bytes(*missed)), u64::from_be_bytes(stamp.try_into().ok()?));
         Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed, stamp }))
     });
-    parts.ok_or_else(|| StorageError::damaged("a hint does not parse"))
+    parts.ok_or_else(|| StorageError::damaged("malformed hint"))
 }
 
 /// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
@@ -175,7 +175,7 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
         let slot = name.get(MARK_PREFIX.len()..).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
         let clock = value.try_into().ok().map(|bytes| Hlc(u64::from_be_bytes(bytes)));
         let (Some(slot), Some(clock)) = (slot, clock) else {
-            return Err(StorageError::damaged("the mark of a slot does not parse"));
+            return Err(StorageError::damaged("malformed repair mark"));
         };
         marks.push((slot, clock));
         Ok(Advance::Next)
@@ -466,7 +466,7 @@ pub(crate) fn next_of_pass(
 }
 
 impl ExpiryPass {
-    /// A pass that also removes all hints for the `gone` nodes, which no longer own any slot.
+    /// A pass that also removes all hints for the `departed` nodes, which no longer own any slot.
     #[must_use]
     pub fn without(gone: BTreeSet<u64>) -> ExpiryPass {
         ExpiryPass { gone, ..ExpiryPass::default() }

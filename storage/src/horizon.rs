@@ -50,7 +50,7 @@ impl Horizons {
     }
 }
 
-/// Looks up `db` in `horizons`, which is indexed by database number; [`Version::ZERO`] if it was never
+/// Looks up `db` in `flush_versions`, which is indexed by database number; [`Version::ZERO`] if it was never
 /// flushed.
 pub(crate) fn of(horizons: &[Version], db: u8) -> Version {
     horizons.get(usize::from(db)).copied().unwrap_or_default()
@@ -68,7 +68,7 @@ pub(crate) fn encode(horizons: &[Version]) -> Vec<u8> {
 
 /// Decodes the metadata record.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Version>, StorageError> {
-    let damaged = || StorageError::damaged("the horizons document does not parse");
+    let damaged = || StorageError::damaged("malformed record of flush versions");
     let (versions, rest) = bytes.as_chunks::<VERSION_BYTES>();
     if !rest.is_empty() || versions.len() > DATABASES_MAX {
         return Err(damaged());

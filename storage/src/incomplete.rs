@@ -38,7 +38,7 @@ impl Incomplete {
         if let Some(bytes) = engine.get(Family::Meta, META_INCOMPLETE.as_bytes())? {
             let slots = SlotSet::from_bytes(&bytes);
             incomplete.store(
-                slots.ok_or_else(|| StorageError::damaged("the set of incomplete slots does not parse"))?,
+                slots.ok_or_else(|| StorageError::damaged("malformed set of incomplete slots"))?,
             );
         }
         Ok(incomplete)

@@ -30,7 +30,7 @@ pub enum Extent<'a> {
     /// The whole record, if it is available without a slow load. Otherwise the read reports that, and the
     /// caller may request less.
     Ready,
-    /// The elements with these [encoded IDs](crate::Place::put), and the kinds that have other elements.
+    /// The elements with these [encoded IDs](crate::ElementId::put), and the kinds that have other elements.
     Places(&'a [u8]),
 }
 
@@ -62,7 +62,7 @@ impl<'a> KeyRef<'a> {
         KeyRef { db, key, position, extent: Extent::Whole }
     }
 
-    /// The same key with the projection `extent`.
+    /// The same key with the projection `projection`.
     #[must_use]
     pub fn to(self, extent: Extent<'a>) -> KeyRef<'a> {
         KeyRef { extent, ..self }

@@ -59,7 +59,7 @@ struct Bucket {
 }
 
 impl Latest {
-    /// Creates the bounds for a store that has no row newer than `floor`.
+    /// Creates the bounds for a store that has no row newer than `initial`.
     pub(crate) fn new(floor: Hlc) -> Latest {
         Latest {
             floor,
@@ -99,7 +99,7 @@ impl Latest {
     }
 
     /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
-    /// up to `asked_at`.
+    /// up to `requested_at`.
     pub(crate) fn take_over(&self, hash: u64, asked_at: Hlc) {
         self.taken_over.raise(hash, asked_at);
     }

@@ -3,7 +3,7 @@
 //! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
 //! watermark is a timestamp up to which its replicas agree that all of them have every row
 //! ([`PurgeHorizon::hidden`]). A key that is *dead* at the watermark
-//! ([`Record::without_dead`](crate::Record::without_dead)) is then treated as if it had never existed.
+//! ([`Record::without_dead`](crate::Record::apply_gc_watermark)) is then treated as if it had never existed.
 //! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
 //! after all replicas have completed the previous one:
 //!
@@ -85,7 +85,7 @@ impl PurgeHorizons {
                     .get(PURGE_PREFIX.len()..)
                     .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
                 let (Some(slot), Some(horizon)) = (slot, PurgeHorizon::decode(value)) else {
-                    return Err(StorageError::damaged("the purge horizon of a slot does not parse"));
+                    return Err(StorageError::damaged("malformed GC watermark"));
                 };
                 set(&mut all, slot, horizon);
                 Ok(Advance::Next)

@@ -21,7 +21,7 @@ const STRING_BYTES_MAX: usize = u32::MAX as usize;
 /// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can only count that
 /// against its memory budget once the read has returned.
 const EXCLUSIVE_BYTES: usize = 16 << 20;
-const NOT_OF_ITS_CELL: &str = "a row's value is not of its cell's kind";
+const NOT_OF_ITS_CELL: &str = "a row's value does not match its cell type";
 
 /// Which string values a read returns. The others are left empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,7 +192,7 @@ impl Found {
     /// # Errors
     /// [`StorageError::Damaged`] if a part was missing.
     pub(crate) fn check(&self) -> Result<(), StorageError> {
-        if self.long.is_some() { Err(StorageError::damaged("a part of a string is missing")) } else { Ok(()) }
+        if self.long.is_some() { Err(StorageError::damaged("a part of a long string is missing")) } else { Ok(()) }
     }
 
     pub(crate) fn into_record(self) -> Record {
@@ -205,7 +205,7 @@ impl Long {
     fn begin(record: &Record, version: Version, length: usize) -> Result<Long, StorageError> {
         let head = record.head();
         if length > STRING_BYTES_MAX {
-            return Err(StorageError::damaged("a string is longer than any can be"));
+            return Err(StorageError::damaged("a stored string exceeds the maximum length"));
         }
         let mut long = Long {
             version,
@@ -219,12 +219,12 @@ impl Long {
     }
 
     fn fill(&mut self, part: Body<'_>) -> Result<(), StorageError> {
-        let Body::Value(bytes) = part else { return Err(StorageError::damaged("a part is no string")) };
+        let Body::Value(bytes) = part else { return Err(StorageError::damaged("a part of a long string has the wrong value type")) };
         self.next_part += 1;
         if self.append(bytes) {
             Ok(())
         } else {
-            Err(StorageError::damaged("a string is longer than it says"))
+            Err(StorageError::damaged("the parts of a long string exceed its recorded length"))
         }
     }
 

@@ -4,7 +4,7 @@
 //! encoded, so each of these uses costs one reference count update or one copy:
 //!
 //! ```text
-//! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 form) | counters: u16
+//! flags: u8 (1 register, 2 tombstone, 4 expiry, 8 siblings, 16 and 32 string encoding) | counters: u16
 //! [register version: hlc u64, node u64] [expiry ms: u64]
 //! counters × { actor u64, version (hlc, node), base (hlc, node), sum i64 }      by ascending actor
 //! [sibling cells, see record/siblings.rs]
@@ -123,7 +123,7 @@ pub struct Register<'a> {
     pub expiry: Option<UnixMillis>,
     /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The value's form, if it cannot be inferred from the bytes.
+    /// The string's encoding, if it cannot be inferred from the bytes.
     pub form: Option<Form>,
 }
 
@@ -241,7 +241,7 @@ impl Record {
         self.with_elements(wanted)
     }
 
-    /// Applies the projection `extent`.
+    /// Applies the projection `projection`.
     #[must_use]
     pub(crate) fn excerpt(self, extent: Extent<'_>) -> Record {
         match (extent, self.elements()) {
@@ -386,7 +386,7 @@ impl Record {
         }
     }
 
-    /// A 64-bit digest of the state that replicas must agree on under the flush version `horizon`:
+    /// A 64-bit digest of the state that replicas must agree on under the flush version `flush_version`:
     /// [`Record::digest`] plus the expiry. `None` if no row remains, so that the key is equivalent to an
     /// absent one.
     ///

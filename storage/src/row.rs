@@ -16,7 +16,7 @@ pub fn is_same_process(actor: u64, other: u64) -> bool {
 /// Which cell of a key a row belongs to. A read takes the newest row of each cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cell {
-    /// The key's string value (later: a collection's head).
+    /// The key's string value, or the tombstone that deletes the key.
     Register,
     /// One actor's share of a PN-counter. Only that actor writes it.
     Counter {
@@ -50,12 +50,12 @@ pub enum Form {
 }
 
 impl Form {
-    /// The two-bit code of `form` in rows, records and messages; 0 for none.
+    /// The two-bit code of `encoding` in rows, records and messages; 0 for none.
     pub fn code(form: Option<Form>) -> u8 {
         form.map_or(0, |form| form as u8)
     }
 
-    /// Decodes a form: `Some(None)` for code 0, and `None` for an invalid code.
+    /// Decodes a string encoding: `Some(None)` for code 0, and `None` for an invalid code.
     pub fn of_code(code: u8) -> Option<Option<Form>> {
         [None, Some(Form::Text), Some(Form::Raw)].get(usize::from(code)).copied()
     }
@@ -97,7 +97,7 @@ impl<'a> Body<'a> {
         if let Body::Value(bytes) | Body::Formed(_, bytes) = self { Some(bytes) } else { None }
     }
 
-    /// A string body. `form` is kept only if the string is short.
+    /// A string body. `encoding` is kept only if the string is short.
     pub fn string(bytes: &'a [u8], form: Option<Form>) -> Body<'a> {
         match form {
             Some(form) if bytes.len() <= FORMED_BYTES_MAX => Body::Formed(form, bytes),

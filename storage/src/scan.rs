@@ -29,7 +29,7 @@ pub struct ScanPage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveKey {
     pub name: Vec<u8>,
-    /// The [digest](Record::digest) of its record, [without elements](Extent::HEAD).
+    /// The [digest](Record::digest) of its record, [without elements](Projection::NO_ELEMENTS).
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
     /// The collection type; `None` for a string.
@@ -80,7 +80,7 @@ pub(crate) enum Detail<'a> {
     /// The effective expiry, and one element tombstone at or below this timestamp, if there is any. Ignores
     /// flush versions.
     Tombstone(&'a Counted, Hlc),
-    /// The effective expiry. Its time is also independent of the number of elements.
+    /// The effective expiry. The read time is also independent of the number of elements.
     Life(&'a Counted),
 }
 
@@ -98,7 +98,7 @@ impl Detail<'_> {
     fn read_large(self, engine: &dyn Engine, key: KeyRef<'_>) -> Result<Found, StorageError> {
         let open = |horizon| Large::open(engine, key, horizon);
         match self {
-            Detail::Values | Detail::Versions => unreachable!("no key has too many elements"),
+            Detail::Values | Detail::Versions => unreachable!("these detail levels have no element limit"),
             Detail::Digest(counted) => open(counted.horizon(key.db))?.summary(|_, _| false),
             Detail::Tombstone(_, until) => {
                 open(Version::ZERO)?.summary(|version, content| content.is_none() && version.hlc <= until)
@@ -133,7 +133,7 @@ pub(crate) fn page(
     Ok(page)
 }
 
-/// Appends the keys of `range` that are live at `now` under `counted` to `page`, until a limit is reached.
+/// Appends the keys of `range` that are live at `now` under `visibility` to `page`, until a limit is reached.
 /// Returns the remaining limits.
 pub(crate) fn live_keys(
     engine: &dyn Engine,

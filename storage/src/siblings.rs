@@ -244,7 +244,7 @@ impl<'a> SiblingSet<'a> {
 
     /// Adds a value. The vector must not already cover its dot.
     pub fn put(&mut self, sibling: Sibling<'a>) {
-        debug_assert!(!self.seen.covers(sibling.dot), "a dot names one write");
+        debug_assert!(!self.seen.covers(sibling.dot), "a dot must identify exactly one write");
         self.seen.see(sibling.dot);
         let at = self.siblings.partition_point(|other| place(other.dot) < place(sibling.dot));
         self.siblings.insert(at, sibling);

@@ -33,7 +33,7 @@ pub struct EngineStats {
 pub struct DamageStats {
     /// Number of reads and writes that failed because they, or a compaction, hit corruption.
     pub errors: u64,
-    /// Whether the store needs to be [salvaged](crate::Store::mend).
+    /// Whether the store needs to be [salvaged](crate::Store::salvage).
     pub is_waiting: bool,
     /// Number of completed salvages.
     pub times_mended: u64,

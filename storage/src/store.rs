@@ -126,7 +126,7 @@ impl Store {
     }
 
     /// Creates an empty in-memory store, whose data is lost when it is dropped.
-    #[expect(clippy::missing_panics_doc, reason = "an empty disk in memory has nothing to fail on")]
+    #[expect(clippy::missing_panics_doc, reason = "opening an empty in-memory disk cannot fail")]
     #[expect(clippy::expect_used, reason = "see above")]
     pub fn in_memory() -> Store {
         Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).expect("an empty disk opens")
@@ -150,7 +150,7 @@ impl Store {
         }
         let clock_mark = match engine.get(Family::Meta, META_CLOCK_MARK.as_bytes())? {
             Some(bytes) => Hlc(u64::from_be_bytes(
-                bytes.try_into().map_err(|_| StorageError::damaged("the clock mark does not parse"))?,
+                bytes.try_into().map_err(|_| StorageError::damaged("malformed clock mark"))?,
             )),
             None => Hlc::ZERO,
         };
@@ -225,7 +225,7 @@ impl Store {
 
     /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
     /// [`Store::is_behind_change`] is true for older rows. Returns whether `version` is newer than every RMW
-    /// of the key with an [unknown outcome](Store::doubt).
+    /// of the key with an [unknown outcome](Store::record_unknown_outcome).
     pub fn begin_change(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
         self.latest.begin_change(hash, version.hlc);
@@ -245,12 +245,12 @@ impl Store {
     }
 
     /// Records a primary failover: a node other than the original primary executes the RMWs of the key with
-    /// `hash` that were requested up to `asked_at`.
+    /// `hash` that were requested up to `requested_at`.
     pub fn take_over(&self, hash: u64, asked_at: Hlc) {
         self.latest.take_over(hash, asked_at);
     }
 
-    /// Whether [`Store::take_over`] may have covered an RMW requested at `asked_at`. After a restart, true
+    /// Whether [`Store::take_over`] may have covered an RMW requested at `requested_at`. After a restart, true
     /// for all earlier requests.
     pub fn is_taken_over(&self, hash: u64, asked_at: Hlc) -> bool {
         self.latest.taken_over_until(hash) >= asked_at
@@ -278,7 +278,7 @@ impl Store {
         self.cache.touch(hashes);
     }
 
-    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Extent). May block on
+    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Projection). May block on
     /// disk I/O.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_ready(key, true)? {
@@ -459,7 +459,7 @@ impl Store {
         self.horizons.of(db)
     }
 
-    /// Raises the flush versions to `horizons`, which is indexed by database number. On return they are
+    /// Raises the flush versions to `flush_versions`, which is indexed by database number. On return they are
     /// durable and apply to every read and scan. Flush versions never decrease.
     pub fn set_horizons(&self, horizons: &[Version]) -> Result<(), StorageError> {
         if self.put_horizons(horizons)? {

@@ -33,7 +33,7 @@ pub(crate) struct Superseded {
 }
 
 impl Superseded {
-    /// Creates the filter for a compaction that begins under the flush versions `horizons`, indexed by
+    /// Creates the filter for a compaction that begins under the flush versions `flush_versions`, indexed by
     /// database number.
     pub(crate) fn new(horizons: Arc<Vec<Version>>) -> Superseded {
         Superseded { horizons, ..Superseded::default() }
@@ -161,7 +161,7 @@ mod tests {
         let (mut filter, middle) = (Superseded::new(Arc::default()), LIST_MIDDLE);
         assert!(!floor(&mut filter, middle + 5, 9) && floor(&mut filter, middle + 4, 8));
         assert!(filter.drops(&element(b"k", middle + 4, 7, 3), b""));
-        assert!(!filter.drops(&element(b"k", middle + 4, 8, 3), b""), "another has pushed it");
+        assert!(!filter.drops(&element(b"k", middle + 4, 8, 3), b""), "another actor pushed this element");
         assert!(filter.drops(&element(b"k", middle + 5, 7, 9), b""));
         assert!(!filter.drops(&element(b"k", middle + 6, 7, 4), b""));
         assert!(!filter.drops(&element(b"l", middle + 4, 7, 3), b""));
@@ -181,8 +181,8 @@ mod tests {
         let mut filter = Superseded::new(Arc::default());
         assert!(!filter.drops(&element(floor, 9), &value));
         assert!(filter.drops(&element(entry(3, 0), 3), b"") && filter.drops(&element(entry(5, 0), 9), b""));
-        assert!(!filter.drops(&element(entry(4, 0), 3), b""), "it stays");
-        assert!(!filter.drops(&element(entry(5, 1), 3), b""), "another has added it");
+        assert!(!filter.drops(&element(entry(4, 0), 3), b""), "the watermark retains this entry");
+        assert!(!filter.drops(&element(entry(5, 1), 3), b""), "another primary added this entry");
         assert!(!filter.drops(&element(entry(6, 0), 3), b""));
     }
 

@@ -268,7 +268,7 @@ impl Tree {
     }
 
     /// Waits for all commits in flight. This ends a generation, which requires the hashing lock. If hashing
-    /// is in progress and `patient` is not set, returns `false` without waiting.
+    /// is in progress and `blocking` is not set, returns `false` without waiting.
     pub(crate) fn await_commits(&self, patient: bool) -> bool {
         let exclusive = if patient { Some(self.hashing.lock()) } else { self.hashing.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()

@@ -28,7 +28,7 @@ pub struct Use {
     pub reads: u16,
 }
 
-/// See the [module](self). Allocates and records nothing until it is [turned on](Usage::turn_on).
+/// See the [module](self). Allocates and records nothing until it is [turned on](AccessStats::enable).
 #[derive(Debug, Default)]
 pub struct Usage {
     buckets: OnceLock<Box<[Bucket]>>,

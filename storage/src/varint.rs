@@ -62,7 +62,7 @@ mod tests {
     fn an_integer_has_one_form_and_64_bits() {
         assert_eq!(take(&[0]), Some((0, &[][..])));
         assert_eq!(take(&[0x80, 0]), None, "a superfluous byte");
-        assert_eq!(take(&[0x80]), None, "cut");
+        assert_eq!(take(&[0x80]), None, "truncated");
         let greatest = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
         assert_eq!(take(&greatest), Some((u64::MAX, &[][..])));
         let mut too_great = greatest;

@@ -6,7 +6,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a test that is wrong fails"
+    reason = "a panic in a test is a test failure"
 )]
 
 mod common;
@@ -185,16 +185,16 @@ fn flipped_bit_costs_a_few_slots_of_one_replica_for_a_while() {
         let after = read_all(&store);
         for (number, found) in &after {
             assert!(matches!(found, Ok(Some(1)) | Err(StorageError::Incomplete)), "{number}: {found:?}");
-            assert!(before[number].is_err() <= found.is_err(), "key {number} was lost, and is not missed");
+            assert!(before[number].is_err() <= found.is_err(), "key {number} was lost, but its read succeeds");
         }
         // Salvage also loses the neighboring keys in the first and last slot of the gap.
         assert!(failed(&after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
-        assert!(store.read_held(KeyRef::new(0, &key(unreadable[0]))).is_ok(), "repair may look");
+        assert!(store.read_held(KeyRef::new(0, &key(unreadable[0]))).is_ok(), "repair can read an incomplete slot");
 
         drop(store);
         let store = open(dir.path());
-        assert_eq!(failed(&read_all(&store)), failed(&after), "also after a restart");
+        assert_eq!(failed(&read_all(&store)), failed(&after), "the same reads fail after a restart");
         heal(&store, |_| 1);
         check_healed(&store, |_| 1);
         store.compact().unwrap();
@@ -249,7 +249,7 @@ fn what_is_written_while_a_copy_is_made_is_in_it() {
         is_mended.store(true, Ordering::Release);
         writer.join().unwrap()
     });
-    assert!(last > 2, "nothing was written meanwhile");
+    assert!(last > 2, "no write overlapped the salvage");
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
     check_healed(&store, |_| last);
     drop(store);
@@ -274,7 +274,7 @@ fn a_node_alone_keeps_what_other_files_have() {
         assert!(lost.len() > 10_000);
         let after = read_all(&store);
         if has_replicas {
-            assert!(failed(&after).len() as u64 > KEYS * 9 / 10, "what is left may be older");
+            assert!(failed(&after).len() as u64 > KEYS * 9 / 10, "the surviving rows may be stale, so their reads must fail");
         } else {
             assert!(after.values().all(|found| *found == Ok(Some(1))));
         }

@@ -22,7 +22,7 @@ pub(crate) fn changes(encoded: &[u8]) -> impl Iterator<Item = Result<Change<'_>,
         }
         let taken = take_change(rest);
         rest = taken.map_or(&[], |(_, after)| after);
-        Some(taken.map(|(change, _)| change).ok_or_else(|| StorageError::damaged("a batch does not parse")))
+        Some(taken.map(|(change, _)| change).ok_or_else(|| StorageError::damaged("malformed write batch")))
     })
 }
 

@@ -26,7 +26,7 @@ fn what_was_added_comes_back_in_order() {
     batch.delete(Family::Hints, b"hint");
     assert_eq!((batch.len(), batch.newest()), (2, Hlc(9)));
     let encoded = batch.encoded().to_vec();
-    assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "rows, index entry, document, hint, deletions");
+    assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "rows, index entry, metadata record, hint, deletions");
     let changes: Vec<Change<'_>> = changes(&encoded).map(Result::unwrap).collect();
     let families: Vec<Family> = changes.iter().map(|change| change.family).collect();
     use Family::{Expiry, Hints, Meta, Rows};

@@ -66,7 +66,7 @@ impl RowCache {
         record
     }
 
-    /// Creates the entry for the key being loaded if the key belongs to the group at `place`, the read is
+    /// Creates the entry for the key being loaded if the key belongs to the group at `location`, the read is
     /// complete, and no row of the group is in flight.
     pub(super) fn enter_loaded(&self, stripe: &mut Stripe, place: &GroupAt) {
         let group = &self.groups[place.group];

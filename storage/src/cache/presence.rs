@@ -97,7 +97,7 @@ mod tests {
             }
             assert!((0..keys).all(|key| presence.may_have(hash(key))));
             let wrong = (0..10_000).filter(|key| presence.may_have(hash((1 << 40) + key))).count();
-            assert!(wrong < wrong_max, "{wrong} of 10,000 at {bits} bits a key");
+            assert!(wrong < wrong_max, "{wrong} false positives in 10,000 at {bits} bits per key");
         }
     }
 

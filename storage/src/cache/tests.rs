@@ -142,7 +142,7 @@ impl World {
             self.doing.push(Doing::Forget { key, record, engine_done: false });
         } else {
             let is_quiet = self.doing.iter().all(|doing| matches!(doing, Doing::Read { .. }));
-            assert!(!is_quiet, "nothing is under way");
+            assert!(!is_quiet, "the deletion was rejected although no write is in flight");
         }
     }
 
@@ -172,9 +172,9 @@ impl World {
     fn show(&mut self, key: usize, record: &Record, floor: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
         let written = written.merge(self.model.leaving.entry(key).or_default());
-        assert!(covers(&written, record), "invented: {record:?} beside {written:?}");
+        assert!(covers(&written, record), "read {record:?} has rows that are not in {written:?}");
         for older in floor {
-            assert!(covers(record, older), "stale: {record:?} lacks of {older:?}");
+            assert!(covers(record, older), "stale read: {record:?} lacks rows of {older:?}");
         }
         let shown = self.shown.entry(key).or_default();
         *shown = shown.merge(record);
@@ -385,7 +385,7 @@ fn cache_stays_within_its_bytes() {
     }
     let [.., entries, bytes] = cache.counts();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "{bytes}");
-    assert!(bytes > (STRIPES * 6 * 1_024) as u64, "the room is used: {bytes}");
+    assert!(bytes > (STRIPES * 6 * 1_024) as u64, "the cache uses too little of its budget: {bytes}");
     assert!(entries > 3_000, "{entries}");
 }
 
@@ -444,5 +444,5 @@ fn touching_waits_for_nobody_and_changes_nothing() {
     cache.touch(std::iter::empty());
     drop(held);
     assert_eq!(cache.counts(), before);
-    assert!(matches!(cache.get(key), Lookup::Hit(_)), "its lock is free again");
+    assert!(matches!(cache.get(key), Lookup::Hit(_)), "the stripe lock was released");
 }

@@ -2,7 +2,7 @@
 //!
 //! The bytes are stored in *chunks*, one element each, so that an update writes only the chunks that it
 //! touches. The first update of a long string copies all of it into chunks and writes a
-//! [marker](Place::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied get
+//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied get
 //! the version just above the register's, so first updates on both sides of a partition both survive. (If
 //! another string was written in the meantime, newer chunks overlay it.)
 
@@ -13,8 +13,8 @@ use super::{Elements, Kind, Place};
 use crate::hyperloglog::HyperLogLog;
 use crate::version::Version;
 
-/// The bytes written to change one byte; appending one writes half as many on average. An engine entry should
-/// not be much smaller.
+/// The chunk size. Changing one byte rewrites a whole chunk, and appending one rewrites half a chunk on
+/// average. Much smaller chunks would be dominated by the engine's per-entry overhead.
 pub const CHUNK_BYTES: usize = 4 << 10;
 /// Maximum number of chunks in a string: 4 GiB, more than any message can carry.
 const CHUNKS_MAX: u128 = 1 << 20;
@@ -129,7 +129,7 @@ impl<'a> Text<'a> {
     }
 }
 
-/// The byte offset of the chunk at `place` in its string.
+/// The byte offset of the chunk at `id` in its string.
 fn start_of(place: Place) -> usize {
     usize::try_from(place.at).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }

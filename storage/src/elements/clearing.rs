@@ -1,12 +1,14 @@
-//! What leaves a stream leaves tombstones, but only some: now and then they are cleared away.
+//! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
 //!
-//! Each leader puts what it adds to a stream at places of its own [rank](Place::rank). So it knows all that is there, and may say from time to
-//! time: up to this place all is gone but for these few. That is a [floor](super::floors). It is said when so many have left that those that stay
-//! do not matter. So a stream that runs for years stays as large as what is in it, even if something near its beginning is never removed.
+//! Each primary adds elements only at IDs that contain its [rank](ElementId::rank), which is its position in the
+//! key's preference list. It therefore knows all elements of that rank, and can write a [trim
+//! watermark](super::watermarks): a row that deletes all of them up to some ID, except for a list of retained
+//! ones. The watermark advances only over ranges with several tombstones per retained element. So a stream's
+//! size stays proportional to its live elements, even if an old one is never deleted.
 //!
-//! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on the other side of a
-//! network partition. The watermark of entries therefore carries a version vector ([`Observed`]), and removes only the entries and
-//! tombstones of other primaries that its author had seen.
+//! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on
+//! the other side of a network partition. The watermark of entries therefore carries a version vector
+//! ([`Observed`]), and removes only the entries and tombstones of other primaries that its author had seen.
 
 use std::collections::BTreeMap;
 
@@ -15,30 +17,32 @@ use super::floors::Floor;
 use super::{Elements, Kind, Place};
 use crate::version::{Hlc, Version};
 
-/// No leader has this rank: what is there is everybody's, and leaves tombstones. Those beyond have it as well.
+/// The rank of IDs that belong to no single primary. No trim watermark covers them, so their tombstones
+/// remain until tombstone GC. Primaries from this position in the preference list on also use this rank.
 pub const NOBODY: u8 = 15;
-/// An entry's rank is in its sequence number, from this bit on.
+/// The bit position of the primary rank in the sequence number of a stream entry ID.
 pub const RANK_SHIFT: u32 = 32;
 
-/// So many tombstones are left alone.
+/// Minimum number of tombstones before a trim is considered.
 const DEAD_MIN: u64 = 64;
-/// So many must go for each element that stays below a floor.
+/// Minimum number of tombstones that a trim must remove for each live element that it retains.
 const DEAD_PER_KEPT: usize = 4;
 
-/// The upper halves of the places of these floors: those of entries, and of what a stream has beside them.
+/// The upper 64 bits of the element IDs of the watermark rows: for stream entries, and for stream metadata.
 const OF_ENTRIES: u128 = 3;
 const OF_STREAM: u128 = 4;
 
-/// What makes tombstones of a stream superfluous.
+/// A new trim watermark for a stream, which makes the tombstones below it unnecessary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clearing {
-    /// Where the floor is.
+    /// The element ID of the watermark's own row.
     pub floor: Place,
-    /// The last place below it.
+    /// The highest raw element ID that the watermark covers.
     pub reach: u128,
-    /// How many tombstones stay, and elements below the floor: it is not worth while to look again before there are twice as many.
+    /// Number of remaining tombstones, plus the live elements below the watermark. The next trim is
+    /// considered only once there are twice as many tombstones, which amortizes its cost.
     pub left: u64,
-    /// What stays below the floor, by place.
+    /// The IDs of the live elements below the watermark, ascending. The trim does not delete them.
     pub kept: Vec<Place>,
     /// The writes of other primaries that it covers.
     pub observed: Observed,
@@ -74,13 +78,13 @@ impl Writer {
 }
 
 impl Clearing {
-    /// Whether what was at `place` needs no tombstone.
+    /// Whether the watermark covers `id`, so that deleting that element needs no tombstone.
     pub fn covers(&self, place: Place) -> bool {
         place.of_clearing() == Some(self.floor) && place.at <= self.reach
     }
 
-    /// The content of the watermark's row, all big-endian: `reach` u128, `left` u64, the length of `observed` u16, its entries
-    /// (tag u8, rank or node u64, clock u64), and each of `kept` u128.
+    /// The content of the watermark's row, all big-endian: `up_to` u128, `remaining` u64, the length of
+    /// `observed` u16, its entries (tag u8, rank or node u64, clock u64), and each ID in `retained` u128.
     pub(crate) fn content(&self) -> Vec<u8> {
         let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
         let mut content = self.reach.to_be_bytes().to_vec();
@@ -104,14 +108,14 @@ const PLACE_BYTES: usize = 16;
 const WRITER_BYTES: usize = 9;
 const OBSERVED_BYTES: usize = WRITER_BYTES + size_of::<u64>();
 
-/// The encoded `observed` and `kept` of a watermark's content.
+/// Splits a watermark's content into its encoded version vector and its retained IDs.
 fn lists_of(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (count, lists) = content.get(HEAD_BYTES..)?.split_first_chunk()?;
     lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_BYTES)
 }
 
 impl Floor {
-    /// The last place below it.
+    /// The highest raw element ID that the watermark covers.
     fn end(&self) -> u128 {
         self.content.first_chunk().map_or(0, |end| u128::from_be_bytes(*end))
     }
@@ -129,7 +133,7 @@ impl Floor {
         })
     }
 
-    /// Whether it says that what was at `place` is gone.
+    /// Whether `id` is at or below this stream watermark, and is not one of its retained elements.
     pub(super) fn has_cleared(&self, place: Place) -> bool {
         let (_, kept) = lists_of(&self.content).unwrap_or_default();
         let kept = kept.as_chunks::<PLACE_BYTES>().0;
@@ -148,7 +152,8 @@ impl Floor {
 }
 
 impl Place {
-    /// The rank of the leader whose place in a stream this is.
+    /// The rank of the primary that owns this stream element ID; `None` for a shared ID or another kind of
+    /// element.
     pub fn rank(self) -> Option<u8> {
         let rank = match self.kind {
             Kind::Entry => self.halves().1 >> RANK_SHIFT,
@@ -163,19 +168,20 @@ impl Place {
         Place { kind: Kind::Head, at: part << 64 | u128::from(rank) }
     }
 
-    /// The place of the floor for what is at this place of a stream.
+    /// The ID of the watermark row that can cover this stream element, if any.
     pub(super) fn of_clearing(self) -> Option<Place> {
         self.rank().map(|rank| Place::clearing(self.kind, rank))
     }
 
-    /// Whether the floor there is one of a stream.
+    /// Whether this is the ID of a stream's watermark row.
     pub(super) fn is_of_clearing(self) -> bool {
         self.kind == Kind::Head && matches!(self.at >> 64, OF_ENTRIES | OF_STREAM)
     }
 }
 
 impl Elements {
-    /// What the leader of this `rank` may clear away of `kind`, if it is worth while.
+    /// Computes the next trim watermark for the elements of `kind` that belong to the primary with `rank`.
+    /// Returns `None` if there are too few tombstones to justify a trim.
     pub fn clearing(&self, kind: Kind, rank: u8) -> Option<Clearing> {
         let floor = Place::clearing(kind, rank);
         let known = self.floors.get(&floor);
@@ -188,7 +194,7 @@ impl Elements {
         let dead = self.dead.iter_from(first).take(end - first).map(|(place, _)| *place);
         let dead: Vec<Place> = dead.filter(is_own).collect();
         let living = || self.iter(kind, 0).map(|element| element.place).filter(is_own);
-        // What was cleared must stay so.
+        // The watermark must never move backward.
         let cleared = known.map_or(0, Floor::end);
         let (mut reach, mut passed, mut gone) = (cleared, 0, 0);
         for place in living().map(Some).chain([None]) {
@@ -229,7 +235,7 @@ impl Elements {
         observed
     }
 
-    /// Drops what `floor` says is gone from a stream.
+    /// Drops the stream elements and tombstones that `watermark` supersedes.
     pub(super) fn drop_cleared(&mut self, floor: &Floor) {
         let kind = if floor.place.at >> 64 == OF_ENTRIES { Kind::Entry } else { Kind::Stream };
         let (first, last) = (Place { kind, at: 0 }, Place { kind, at: floor.end() });
@@ -267,7 +273,7 @@ mod tests {
     }
 
     proptest! {
-        /// Others have added something, too.
+        /// Some of the elements belong to a primary of another rank.
         #[test]
         fn what_stays_stays_and_tombstones_go(
             others in prop::collection::btree_set(0u64..400, 0..16),
@@ -309,7 +315,7 @@ mod tests {
             let kind = place(0).kind;
             let left: BTreeSet<Place> = elements.places().collect();
             prop_assert_eq!(left, stays.iter().map(|id| place(*id)).collect::<BTreeSet<Place>>());
-            // At least 384 have left.
+            // At least 384 elements were deleted.
             prop_assert!(most <= 192, "{most} tombstones");
             let mut back = Elements::default();
             log.iter().rev().for_each(|(clock, patch)| take(&mut back, *clock, patch.clone()));

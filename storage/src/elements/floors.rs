@@ -1,10 +1,13 @@
-//! What leaves a list in the order it came leaves no tombstones.
+//! Trim watermarks: list elements that are popped in the order in which they were pushed need no tombstones.
 //!
-//! A process that has pushed elements at one side of a list, and has seen all of them taken up to some place, says just that: its *floor* is
-//! there. Whoever still has one of them drops it. Nobody else may say so, since nobody else knows all that this process has pushed. Rows that
-//! are newer than the floor count, wherever they are.
+//! A list element's ID consists of a *position* (the upper 64 bits) and the actor that pushed it. Positions
+//! grow outward from [`LIST_MIDDLE`], to the left and to the right. Once all elements that an actor pushed on
+//! one side have been popped up to some position, the actor records that position in a single row, its *trim
+//! watermark*. A replica that receives the row drops those elements. Only that actor may write the watermark,
+//! because no other is guaranteed to know all elements that it pushed. A watermark never supersedes a row
+//! with a newer version, regardless of its position.
 //!
-//! Streams have floors, too: [`Clearing`](super::Clearing) says when they are raised.
+//! Streams also have trim watermarks: see [`Clearing`](super::StreamTrim).
 
 use std::collections::BTreeMap;
 
@@ -13,16 +16,17 @@ use super::sequence::Item;
 use super::{Clearing, Element, Elements, Kind, Place};
 use crate::version::Version;
 
-/// What is pushed on the right of a list comes after this place, by the upper half of places, and what is pushed on the left before. The lower
-/// half is the actor that has pushed it.
+/// The position that divides a list: elements pushed on the right have this position or a greater one, and
+/// elements pushed on the left have a smaller one.
 pub const LIST_MIDDLE: u64 = 1 << 63;
 
-/// A floor: as its row has it.
+/// The row of a trim watermark.
 #[derive(Clone, Debug)]
 pub(super) struct Floor {
     pub(super) place: Place,
     pub(super) version: Version,
-    /// In lists the upper half of the outermost place below it, u64 BE. In streams see [`Clearing::content`](super::Clearing).
+    /// For a list, the outermost covered position, u64 BE. For a stream, see
+    /// [`Clearing::content`](super::StreamTrim).
     pub(super) content: Content,
 }
 
@@ -49,7 +53,8 @@ impl Floor {
 }
 
 impl Place {
-    /// The place of the floor for what is pushed by the actor of `pushed`, at its side of the list. `None` if that is of no list.
+    /// The ID of the watermark row for the actor and the list side of the element `pushed`; `None` if that is
+    /// not a list element.
     fn of_floor(pushed: Place) -> Option<Place> {
         let (high, actor) = pushed.halves();
         let side = 1 + u128::from(high >= LIST_MIDDLE);
@@ -58,7 +63,7 @@ impl Place {
 }
 
 impl Elements {
-    /// The floor for what the actor of `pushed` pushes at its side, or for what is in the same part of its stream, if there is one.
+    /// The watermark that can cover the list or stream element `pushed`, if one exists.
     fn floor_of(&self, pushed: Place) -> Option<&Floor> {
         if self.floors.len() == 0 {
             return None;
@@ -66,7 +71,7 @@ impl Elements {
         self.floors.get(&Place::of_floor(pushed).or_else(|| pushed.of_clearing())?)
     }
 
-    /// Whether a trim watermark supersedes the row of `version` at `place`. `content` is `None` for a tombstone.
+    /// Whether a trim watermark supersedes the row of `version` at `id`. `content` is `None` for a tombstone.
     pub(crate) fn is_taken(&self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
         self.floor_of(place).is_some_and(|floor| {
             floor.version >= version
@@ -75,7 +80,7 @@ impl Elements {
         })
     }
 
-    /// Whether a trim watermark reaches `place`.
+    /// Whether a trim watermark covers `id`, regardless of versions.
     pub fn is_below_watermark(&self, place: Place) -> bool {
         self.floor_of(place).is_some_and(|floor| floor.reaches(place))
     }
@@ -97,7 +102,8 @@ impl Elements {
         true
     }
 
-    /// Drops what is below `floor`. `before` has dropped the tombstones below itself.
+    /// Drops the list elements and tombstones that `watermark` supersedes. The tombstones below the
+    /// `previous` watermark were already dropped.
     fn drop_taken(&mut self, floor: &Floor, before: Option<&Floor>) {
         let at = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
         let place = |at| Place { kind: Kind::List, at };
@@ -121,7 +127,7 @@ impl Elements {
         taken.into_iter().for_each(|place| self.exhume(place));
     }
 
-    /// What is left at a side of the list once what is at the `changed` places is there, or is not.
+    /// The state of one side of the list after applying `changed`, in which `None` is a deletion.
     pub fn side(&self, is_right: bool, changed: &BTreeMap<Place, Option<Element>>) -> Side {
         let middle = self.living.rank(&Place { kind: Kind::List, at: u128::from(LIST_MIDDLE) << 64 });
         let outwards = (0..).map_while(|passed| {
@@ -136,13 +142,14 @@ impl Elements {
             changed.map(|(place, _)| *place).filter(is_beside).map(|place| place.halves().0)
         };
         let nearest = left.map(|place| place.halves().0).into_iter().chain(at(true)).reduce(inner);
-        // Where nothing lives all tombstones may go.
+        // If the side has no live element, a watermark may cover all its tombstones.
         let dead = self.outermost_dead(is_right).into_iter().chain(at(false)).reduce(outer);
         Side { nearest, dead: dead.filter(|_| nearest.is_none()) }
     }
 
-    /// The floor that says that `taken`, which lives no more, was taken from this side of the list: its place, and how far it reaches. `None`
-    /// if something that lives was pushed before it at its side, so that it needs a tombstone.
+    /// The watermark that deletes the element `popped` from `list_side`: the ID of its row, and the position up to
+    /// which it trims. Returns `None` if the watermark would pass a live element, in which case the deletion
+    /// needs a tombstone.
     pub fn floor_above(&self, taken: Place, side: Side) -> Option<(Place, u64)> {
         let place = Place::of_floor(taken)?;
         let known = self.floor_of(taken).map(Floor::reach);
@@ -151,8 +158,9 @@ impl Elements {
         (!side.nearest.is_some_and(is_below)).then_some((place, reach))
     }
 
-    /// The upper half of the outermost place at a side of the list where something was that `actor` knows of: an element, a deletion, or its
-    /// own floor. What is pushed next comes further out: whoever has not heard that an element was taken must not take the next for it.
+    /// The outermost position on one side of the list that is known to have been used: by a live element, a
+    /// tombstone, or the watermark of `actor`. The next push must go further out, so that a replica that has
+    /// missed a pop cannot confuse the new element with the popped one.
     pub fn outermost(&self, is_right: bool, actor: u64) -> Option<u64> {
         let end = Place { kind: Kind::List, at: if is_right { u128::MAX } else { 0 } };
         let rank = self.living.rank(&end);
@@ -171,7 +179,7 @@ impl Elements {
             .reduce(|one, other| if is_right { one.max(other) } else { one.min(other) })
     }
 
-    /// The upper half of the outermost place at a side of the list that has a tombstone.
+    /// The position of the outermost tombstone on one side of the list.
     fn outermost_dead(&self, is_right: bool) -> Option<u64> {
         let rank = self.dead.rank(&Place { kind: Kind::List, at: if is_right { u128::MAX } else { 0 } });
         let dead = self.dead.nth(if is_right { rank.checked_sub(1)? } else { rank });
@@ -180,26 +188,26 @@ impl Elements {
     }
 }
 
-/// Whether a row at `place`, which concerns all elements, may have this content.
+/// Whether `content` is valid for the watermark row `id`.
 pub(super) fn is_floor(place: Place, content: &[u8]) -> bool {
     if place.is_of_clearing() { Clearing::is_content(content) } else { content.len() == 8 }
 }
 
-/// A side of a list, by the upper halves of places.
+/// The positions on one side of a list that limit how far a trim watermark can advance.
 #[derive(Clone, Copy, Debug)]
 pub struct Side {
-    /// The innermost place where something lives.
+    /// The position of the innermost live element.
     nearest: Option<u64>,
-    /// The outermost place where something was, if nothing lives.
+    /// The position of the outermost deleted element, if the side has no live element.
     dead: Option<u64>,
 }
 
-/// Which of two places at one side of a list is further in.
+/// Of two positions on the same side of a list, the one closer to the middle.
 fn inner(one: u64, other: u64) -> u64 {
     if outer(one, other) == one { other } else { one }
 }
 
-/// Which of two places at one side of a list is further out.
+/// Of two positions on the same side of a list, the one further from the middle.
 pub fn outer(one: u64, other: u64) -> u64 {
     if one >= LIST_MIDDLE { one.max(other) } else { one.min(other) }
 }

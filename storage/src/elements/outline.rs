@@ -56,7 +56,7 @@ impl Outlining {
         Outlining { sums: vec![0; OUTLINE_MAX], rows: 0, deleted: None }
     }
 
-    /// Adds the newest row of `place`.
+    /// Adds the newest row of `id`.
     pub(crate) fn take(&mut self, place: Place, version: Version, is_living: bool) {
         self.rows += 1;
         if is_living {
@@ -81,7 +81,7 @@ impl Outlining {
     }
 }
 
-/// Folds `sums` into fewer buckets.
+/// Folds `digests` into fewer buckets.
 fn folded(sums: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
     (0..buckets)
         .map(move |first| sums.iter().skip(first).step_by(buckets).copied().fold(0, u64::wrapping_add))

@@ -15,7 +15,7 @@ const OLDER: Place = Place { kind: Kind::Head, at: u128::MAX };
 /// A list of element rows. Most have the version of the row that carries the patch. Encoding:
 ///
 /// ```text
-/// { kind u8 | place u128 BE | 0: a deletion ∣ 1 + length of content varint | content }
+/// { kind u8 | ID u128 BE | 0: a deletion ∣ 1 + length of content varint | content }
 /// ```
 /// An element's content is the length of the name (varint), the name, and the value. For an expiry, it is the
 /// Unix time in milliseconds. For a trim watermark, it is the watermark's position (u64 BE; for streams, see
@@ -60,7 +60,7 @@ impl Patch {
         Patch::read(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.place).collect()
     }
 
-    /// Sets the element at `place`.
+    /// Sets the element at `id`.
     pub fn put(&mut self, place: Place, name: &[u8], value: &[u8]) {
         self.0.reserve(2 * size_of::<Place>() + name.len() + value.len());
         self.place(place);
@@ -78,15 +78,15 @@ impl Patch {
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// Raises a list's trim watermark, deleting the elements pushed up to `reach`. See
-    /// [`Elements::floor_above`](super::Elements::floor_above).
+    /// Raises a list's trim watermark, deleting the elements pushed up to `up_to`. See
+    /// [`Elements::floor_above`](super::Elements::list_watermark_after_pop).
     pub fn raise_floor(&mut self, floor: Place, reach: u64) {
         self.place(floor);
         varint::put(&mut self.0, 9);
         self.0.extend_from_slice(&reach.to_be_bytes());
     }
 
-    /// Raises a stream's trim watermark, deleting the elements that `clearing` covers.
+    /// Raises a stream's trim watermark, deleting the elements that `trim` covers.
     pub fn clear(&mut self, clearing: &Clearing) {
         self.place(clearing.floor);
         let content = clearing.content();
@@ -102,7 +102,7 @@ impl Patch {
         self.0.extend_from_slice(&version.node.to_be_bytes());
     }
 
-    /// Deletes the element at `place`.
+    /// Deletes the element at `id`.
     pub fn delete(&mut self, place: Place) {
         self.place(place);
         self.0.push(0);
@@ -138,7 +138,7 @@ impl Patch {
     }
 }
 
-/// Parses the content of `place`, which is prefixed by its length + 1, or by 0 for a tombstone. Returns the
+/// Parses the content of `id`, which is prefixed by its length + 1, or by 0 for a tombstone. Returns the
 /// content and the remaining bytes, or `None` if the content is malformed.
 pub(crate) fn take_content(place: Place, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, after) = varint::take(bytes)?;

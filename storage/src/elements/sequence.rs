@@ -57,7 +57,7 @@ struct Child<T: Item> {
 struct Search<'k, T: Item> {
     key: &'k T::Key,
     spread: u64,
-    /// Bounds on the `spread` of the current node's keys.
+    /// Bounds on the `interpolation_key` of the current node's keys.
     from: u64,
     to: u64,
 }

@@ -66,7 +66,7 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// Simulates a power failure: only the first `kept` batches written since the last sync survive.
+    /// Simulates a power failure: only the first `surviving` batches written since the last sync survive.
     pub fn crash(&self, kept: usize) {
         let mut disk = self.disk.write();
         while disk.unsynced.len() > kept {
@@ -194,7 +194,7 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Opens `disk`. Compactions apply the flush versions in `horizons`.
+    /// Opens `disk`. Compactions apply the flush versions in `flush_versions`.
     pub(crate) fn new(disk: MemoryDisk, horizons: Horizons) -> Memory {
         Memory { disk, horizons }
     }

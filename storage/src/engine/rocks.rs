@@ -69,7 +69,7 @@ type Open<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
 impl Rocks {
     /// Opens or creates the database in `options.dir`. The compaction filter applies the flush versions in
-    /// `horizons`.
+    /// `flush_versions`.
     pub(crate) fn open(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
         let dir = options.dir.clone();
         std::fs::create_dir_all(&dir).map_err(|error| unusable(&dir, &error))?;
@@ -204,7 +204,7 @@ impl Rocks {
 }
 
 fn shut() -> StorageError {
-    StorageError::Full { what: "the store takes no writes before it was opened anew".into() }
+    StorageError::Full { what: "the database is read-only until it is reopened".into() }
 }
 
 fn closed() -> StorageError {
@@ -383,7 +383,7 @@ impl Engine for Rocks {
         // space, even if the output would be tiny. Reopening resets that.
         self.stop_writes();
         self.make_writable()?;
-        Err(StorageError::Full { what: "a compaction was given up".into() })
+        Err(StorageError::Full { what: "a compaction was aborted".into() })
     }
 
     fn damage(&self) -> DamageStats {

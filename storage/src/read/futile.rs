@@ -12,7 +12,7 @@ const IN_A_ROW: u32 = 16;
 pub(crate) struct Futile(AtomicU32);
 
 impl Futile {
-    /// Returns the result of `look`, or `None` without calling it while backing off.
+    /// Returns the result of `read`, or `None` without calling it while backing off.
     pub(crate) fn unless<T, E>(&self, look: impl FnOnce() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
         let count = self.0.load(Ordering::Relaxed);
         let found = if count < IN_A_ROW || count.is_multiple_of(IN_A_ROW) { look()? } else { None };
@@ -25,7 +25,7 @@ impl Futile {
 mod tests {
     use super::*;
 
-    /// The number of `looks` attempts that are made, if each returns `found`.
+    /// The number of `calls` attempts that are made, if each returns `found`.
     fn taken(futile: &Futile, looks: u32, found: Option<()>) -> u32 {
         let mut taken = 0;
         for _ in 0..looks {

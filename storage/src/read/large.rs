@@ -37,7 +37,7 @@ pub(crate) struct Large<'a> {
 }
 
 impl<'a> Large<'a> {
-    /// Opens `key`, ignoring rows at or below the flush version `horizon`.
+    /// Opens `key`, ignoring rows at or below the flush version `flush_version`.
     pub(crate) fn open(
         engine: &'a dyn Engine,
         key: KeyRef<'_>,
@@ -115,10 +115,10 @@ impl<'a> Large<'a> {
                 return Ok(found);
             }
         }
-        Err(StorageError::Failed { what: "a large key is replaced faster than it can be read".into() })
+        Err(StorageError::Failed { what: "a large key was overwritten during every attempt to read it".into() })
     }
 
-    /// Reads a projection: the elements with the IDs in `places`, and the kinds that have other elements.
+    /// Reads a projection: the elements with the IDs in `ids`, and the kinds that have other elements.
     /// Long strings are left empty.
     pub(crate) fn excerpt(&self, places: &[u8]) -> Result<Found, StorageError> {
         let named: BTreeSet<Place> = Place::all_of(places).chain([Place::REWRITTEN]).collect();

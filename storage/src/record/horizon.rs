@@ -5,7 +5,7 @@ use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// Applies the flush version `horizon`: drops every row at or below it, and makes the register at least a
+    /// Applies the flush version `flush_version`: drops every row at or below it, and makes the register at least a
     /// tombstone of that version. [`Version::ZERO`] means no flush.
     pub fn under_horizon(&self, horizon: Version) -> Record {
         let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
@@ -24,7 +24,7 @@ impl Record {
         builder.build()
     }
 
-    /// Drops the elements at or below `horizon`, so that each reader does not have to filter them.
+    /// Drops the elements at or below `flush_version`, so that each reader does not have to filter them.
     pub(crate) fn without_old_elements(self, horizon: Version) -> Record {
         match self.elements().map(|elements| elements.above(horizon)) {
             Some(elements) => self.with_elements(elements),
@@ -40,7 +40,7 @@ impl Record {
             || self.elements().is_some_and(is_empty)
     }
 
-    /// Whether the key is dead at the GC watermark `horizon`: its register is at or below the watermark, and
+    /// Whether the key is dead at the GC watermark `gc_watermark`: its register is at or below the watermark, and
     /// is either a tombstone that no counter is based on or a value that had expired by then. This depends
     /// only on the rows, not on a clock, so replicas with the same rows agree.
     pub fn is_dead_at(&self, horizon: Hlc) -> bool {
@@ -71,7 +71,7 @@ impl Record {
         is_deleted && self.counters().all(|cell| cell.base <= register.version)
     }
 
-    /// Applies the GC watermark `horizon`: if the key is dead, drops the register and every older row.
+    /// Applies the GC watermark `gc_watermark`: if the key is dead, drops the register and every older row.
     ///
     /// A completely dead key leaves a *purge marker*, which has no rows and the digest of [`Record::ABSENT`].
     /// The marker counts as expired (its expiry is the watermark), so an increment writes a new register, and

@@ -30,7 +30,7 @@ impl Life {
         (self != Life::FOREVER).then_some(self.0)
     }
 
-    /// The effective expiry of a key whose only row is `row`, under the flush version `horizon`.
+    /// The effective expiry of a key whose only row is `row`, under the flush version `flush_version`.
     pub(crate) fn of_row(row: &Row<'_>, horizon: Version) -> Life {
         match (Register::of(row), row.body) {
             (Some(register), _) if register.version > horizon => register.life(),
@@ -49,7 +49,7 @@ impl Register<'_> {
 }
 
 impl Record {
-    /// The effective expiry under the flush version `horizon`: the key has a [view](Record::view) before that
+    /// The effective expiry under the flush version `flush_version`: the key has a [view](Record::view) before that
     /// time, and none after. Cheap for keys without siblings.
     pub(crate) fn life(&self, horizon: Version) -> Life {
         let elements = self.elements().map(|elements| elements.since(horizon));

@@ -196,7 +196,7 @@ impl Record {
         Some(Version { hlc: Hlc::from_millis(ghost.expiry?.0.saturating_add(1)), node: 0 })
     }
 
-    /// Whether a key with siblings has no live value at the GC watermark `horizon`, and no row above it.
+    /// Whether a key with siblings has no live value at the GC watermark `gc_watermark`, and no row above it.
     pub(super) fn siblings_are_dead_at(&self, horizon: Hlc) -> bool {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= horizon.millis());

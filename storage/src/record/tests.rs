@@ -135,7 +135,7 @@ fn void_counters_count_neither_in_digests_nor_in_repairs() {
     assert_eq!(voided.digest(), register.digest());
     assert_eq!(voided.rows_missing_in(&register, key).count(), 0);
     let ahead = register.merge(&Record::of_row(&counter(1, 7, version(6), 3)));
-    assert_ne!(ahead.digest(), register.digest(), "its register may still come");
+    assert_ne!(ahead.digest(), register.digest(), "the counter's base register may still arrive");
     assert_eq!(ahead.rows_missing_in(&register, key).count(), 1);
 }
 
@@ -212,7 +212,7 @@ fn a_record_keeps_only_cells_that_say_something() {
     assert_eq!(merged.digest(), register.merge(&Record::of_row(&both)).digest());
     let replaced = merged.merge(&Record::of_register(version(9), None, None));
     assert!(replaced.is_plain() && replaced.view(NOW).is_none());
-    assert_eq!(merged.under_horizon(version(6)).view(NOW), None, "a set on what was flushed is void");
+    assert_eq!(merged.under_horizon(version(6)).view(NOW), None, "siblings based on a flushed register are superseded");
 }
 
 #[test]
@@ -232,9 +232,9 @@ fn of_cells_that_know_the_same_the_newer_row_stays_everywhere() {
     assert_eq!(older.merge(&newer), newer);
     assert_eq!(newer.merge(&older), newer);
     let key = KeyRef::new(0, b"k");
-    assert_eq!(newer.rows_missing_in(&older, key).count(), 1, "or their digests would differ for ever");
+    assert_eq!(newer.rows_missing_in(&older, key).count(), 1, "otherwise the digests would never converge");
     assert_eq!(older.rows_missing_in(&newer, key).count(), 0);
-    assert!(newer.view(NOW).is_none() && !newer.is_absent(), "what was seen stays when nothing is left");
+    assert!(newer.view(NOW).is_none() && !newer.is_absent(), "the causal history remains after the last value is deleted");
 }
 
 #[test]

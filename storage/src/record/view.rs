@@ -72,8 +72,9 @@ impl Record {
         self.bytes().max(chunked.map_or(0, |elements| Text::of(&[], elements).len()))
     }
 
-    /// The same record. If it is a sparse string, [`Record::view`] no longer leaves the assembled string with the
-    /// clones made so far: a cache would hold hundreds of megabytes for a record that it counts as one chunk.
+    /// Returns an equal record. For a sparse string, it no longer shares the assembled string that
+    /// [`Record::view`] memoizes with earlier clones. Otherwise the row cache could hold hundreds of
+    /// megabytes for a record that it accounts as one chunk.
     #[must_use]
     pub fn detached(self) -> Record {
         match self.collection() {
@@ -140,12 +141,12 @@ impl Record {
 
     /// The counter cells that contribute to the value: those based on the newest register row (or on its
     /// absence, or on its tombstone). Excludes cells from before an expired key was
-    /// [recreated](crate::Place::REWRITTEN).
+    /// [recreated](crate::ElementId::REWRITTEN).
     pub fn counting(&self) -> impl Iterator<Item = CounterCell> + '_ {
         self.counting_above(Version::ZERO)
     }
 
-    /// Like [`Record::counting`], under the flush version `horizon`.
+    /// Like [`Record::counting`], under the flush version `flush_version`.
     pub(super) fn counting_above(&self, horizon: Version) -> impl Iterator<Item = CounterCell> + '_ {
         let base = self.base().max(horizon);
         let since = self.elements().and_then(Elements::rewritten_at).map_or(horizon, |at| at.max(horizon));
@@ -176,7 +177,7 @@ impl Record {
         }
     }
 
-    /// The form of the value that [`Record::view`] returns, if it cannot be inferred from the value.
+    /// The string encoding of the value that [`Record::view`] returns, if it cannot be inferred from the value.
     pub fn form(&self, now: UnixMillis) -> Option<Form> {
         let form = self.register()?.form?;
         let is_shown = !self.has_sibling_cells() && matches!(self.view(now), Some(View::Bytes(_)));

@@ -53,8 +53,8 @@ impl<'a> SiblingSet<'a> {
     /// Appends the encoded form. The set must have at most [`ACTORS_MAX`] actors and [`SIBLINGS_ENCODED_MAX`]
     /// values.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        debug_assert!(self.seen.len() <= ACTORS_MAX, "who writes folds actors");
-        debug_assert!(self.siblings.len() <= SIBLINGS_ENCODED_MAX, "who writes merges siblings");
+        debug_assert!(self.seen.len() <= ACTORS_MAX, "the writer must limit the number of actors");
+        debug_assert!(self.siblings.len() <= SIBLINGS_ENCODED_MAX, "the writer must limit the number of siblings");
         let has_swept = self.swept() > 0;
         out.push(if has_swept { FORMAT_SWEPT } else { FORMAT });
         self.seen.encode(out);

@@ -34,7 +34,7 @@ impl Store {
         Ok(self.census.count(slots, now))
     }
 
-    /// Recounts about `keys_max` keys of the slots that are in doubt at `now`. Returns whether more remain.
+    /// Recounts about `keys_max` keys of the slots that are inexact at `now`. Returns whether more remain.
     /// Once every key has been scanned, the row cache's Bloom filter can identify absent keys. May block.
     /// Call it after startup until nothing remains, and periodically afterwards.
     ///
@@ -86,7 +86,7 @@ impl Store {
         !self.knows_all_keys() && self.keys_learnt.load(Ordering::Relaxed) < self.cache.learnt_max()
     }
 
-    /// Recounts `slots` in order until about `keys_max` keys were scanned. Unless `patient` is set, the
+    /// Recounts `slots` in order until about `keys_max` keys were scanned. Unless `blocking` is set, the
     /// result is discarded if Merkle trees are being hashed.
     fn count_anew(
         &self,

@@ -61,7 +61,7 @@ impl Store {
         self.write_documents(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
     }
 
-    /// Atomically replaces all the callers' metadata records with `kept`, and syncs.
+    /// Atomically replaces all the callers' metadata records with `records`, and syncs.
     pub fn meta_keep(&self, kept: &[(&str, &[u8])]) -> Result<(), StorageError> {
         let mut batch = Batch::default();
         let (first, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));

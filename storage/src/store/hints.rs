@@ -232,7 +232,7 @@ impl Store {
         result
     }
 
-    /// Spins up to `tries` times until the key's cache group has no commit in flight. Returns `true` if an
+    /// Spins up to `attempts` times until the key's cache group has no commit in flight. Returns `true` if an
     /// exclusive operation on the key has begun.
     pub(super) fn begin_alone(&self, hash: u64, tries: usize) -> bool {
         (0..tries).any(|_| {
@@ -253,7 +253,7 @@ impl Store {
     }
 }
 
-/// Adds to `batch` the deletion of every row of `key` that satisfies `is_doomed`, and of its expiry index
+/// Adds to `batch` the deletion of every row of `key` that satisfies `should_delete`, and of its expiry index
 /// entry. Returns the number of rows.
 pub(super) fn delete_rows(
     engine: &dyn Engine,

@@ -127,7 +127,7 @@ impl Store {
         Ok(outline.finish())
     }
 
-    /// The elements of `key` in the differing buckets `unlike`, from ID `from` on, up to about `bytes_max`
+    /// The elements of `key` in the differing buckets `diff`, from ID `from` on, up to about `bytes_max`
     /// bytes of memory. Always makes progress. The chunks of a string stay on one page. May block on disk
     /// I/O.
     pub fn elements_page(

@@ -27,7 +27,7 @@ impl Store {
         self.incomplete.check(std::iter::once(slot)).is_ok()
     }
 
-    /// Salvages a [corrupt](Store::damage) store by replacing its files with a copy of all readable data.
+    /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable data.
     /// Reads and writes continue, except for a final pause about as long as opening the store. Returns the
     /// slots that lost rows. Blocks the calling thread.
     ///

@@ -166,7 +166,7 @@ impl Store {
     }
 
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at the GC watermark
-    /// `horizon`. No row of the key may be in flight.
+    /// `watermark`. No row of the key may be in flight.
     fn find_purgeable(
         &self,
         key: KeyRef<'_>,

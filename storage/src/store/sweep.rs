@@ -165,7 +165,7 @@ impl Store {
         true
     }
 
-    /// Sweeps the rows of `begun`. Returns the result for each.
+    /// Sweeps the rows of `acquired`. Returns the result for each.
     fn sweep_begun(
         &self,
         begun: &[&Due],
@@ -261,7 +261,7 @@ fn sweep_siblings(
     batch: &mut Batch,
 ) -> Result<Option<u64>, StorageError> {
     let mut set =
-        SiblingSet::decode(set).map_err(|_| StorageError::damaged("a row's siblings do not parse"))?;
+        SiblingSet::decode(set).map_err(|_| StorageError::damaged("malformed sibling set in a row"))?;
     let Some(freed) = set.sweep(now) else { return Ok(None) };
     let mut left = Vec::new();
     set.encode(&mut left);

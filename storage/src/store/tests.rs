@@ -145,19 +145,19 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
         }),
         ("expire hints", |store, _, _| drop(store.expire_hints(ExpiryPass::default(), Hlc(9), 9).unwrap())),
         ("clear marks", |store, slot, _| store.clear_marks(&[(slot, Hlc(1))]).unwrap()),
-        ("forget", |store, _, _| {
+        ("delete fallback rows", |store, _, _| {
             store.forget(KeyRef::new(0, b"b"), &Record::ABSENT).unwrap();
         }),
         ("purge", |store, slot, _| {
             store.purge(slot, None, 9).unwrap();
         }),
-        ("raise purge horizons", |store, slot, horizon| {
+        ("raise GC watermarks", |store, slot, horizon| {
             store.raise_purge_horizons(&[(slot + 1, horizon)]).unwrap();
         }),
-        ("set horizons", |store, _, _| {
+        ("set flush versions", |store, _, _| {
             store.set_horizons(&[Version::ZERO, Version { hlc: Hlc(5), node: 1 }]).unwrap();
         }),
-        ("put a document", |store, _, _| store.meta_put("name", b"x").unwrap()),
+        ("put a metadata record", |store, _, _| store.meta_put("name", b"x").unwrap()),
     ];
     for (name, work) in works {
         let disk = MemoryDisk::new();
@@ -175,7 +175,7 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
             move || work(&store, slot, horizon)
         });
         while disk.waiting() == 0 {
-            assert!(!worker.is_finished(), "{name}: does not touch the disk");
+            assert!(!worker.is_finished(), "{name}: finished without disk I/O");
             thread::yield_now();
         }
         let (done, is_done) = mpsc::channel();
@@ -193,7 +193,7 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
         let result = is_done.recv_timeout(Duration::from_secs(20));
         disk.set_hanging(false);
         worker.join().unwrap();
-        assert_eq!(result, Ok(Ok(())), "{name}: a commit waits for it");
+        assert_eq!(result, Ok(Ok(())), "{name}: blocked a commit");
         // Concurrently committed entries are not removed along with the earlier ones.
         assert_eq!(store.hints_page(7, None, 9).unwrap().len(), 1, "{name}");
         assert_eq!(store.marked_slots().unwrap(), [(slot, Hlc(1 << 40))], "{name}");
@@ -210,7 +210,7 @@ fn what_others_store_is_covered_by_the_clock_mark_too() {
     let mark = store.clock_mark();
     assert!(mark >= stamp);
     store.persist_clock(mark).unwrap();
-    assert_eq!(store.clock_mark(), mark, "it was covered");
+    assert_eq!(store.clock_mark(), mark, "a timestamp at the mark does not raise it");
     drop(store);
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.clock_mark(), mark);

@@ -1,6 +1,6 @@
 //! The transaction log: the state of unfinished transactions that must survive a restart.
 //!
-//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::log),
+//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::put_transaction_entry),
 //! atomically with the rows of the same batch, and read only at startup.
 
 use std::collections::BTreeMap;

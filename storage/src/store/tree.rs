@@ -77,7 +77,7 @@ impl Store {
 
     /// Rehashes up to `segments` dirty segments, rounded up to the end of a slot, continuing around the ring
     /// from the previous call. Returns the number left. May block on disk I/O. For tests, benchmarks and
-    /// maintenance: a node otherwise hashes [on demand](Store::tree_sums).
+    /// maintenance: a node otherwise hashes [on demand](Store::range_digests).
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut left = segments;
         while left > 0 {
@@ -119,7 +119,7 @@ impl Store {
         dirty.into_iter().collect()
     }
 
-    /// The dirty segments of `slot` among `asked`. Returns all segments of a stale slot, because only a full
+    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because only a full
     /// rehash clears that state.
     fn dirty_in(&self, slot: Slot, stale: &SlotSet, asked: Mask) -> Mask {
         if stale.contains(slot) { Mask::MAX } else { self.tree.marks.of(slot) & asked }

@@ -52,7 +52,7 @@ pub struct Sample {
     pub version: Version,
     pub bytes: u64,
     pub expiry: Option<UnixMillis>,
-    /// The time of its last write or [known](Usage) read.
+    /// The time of its last write or [known](AccessStats) read.
     pub used_at: UnixMillis,
     /// Its recent read count.
     pub reads: u16,

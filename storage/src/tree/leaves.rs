@@ -206,7 +206,7 @@ impl Leaves {
         let leaves = leaves.map(|sums| Leaves { depth: head.depth, sums });
         leaves
             .filter(|leaves| leaves.total() == head.sum)
-            .ok_or_else(|| StorageError::damaged("the leaves of a slot's tree do not match its head"))
+            .ok_or_else(|| StorageError::damaged("the leaves of a slot's Merkle tree do not match its root"))
     }
 }
 

@@ -1,18 +1,19 @@
-//! Which segments of the ring have rows that their tree does not count yet, durably, at next to no cost for a commit.
+//! Dirty marks: a durable record of the ring segments with rows that the Merkle trees do not reflect yet.
 //!
 //! ```text
 //! mark   segment u32 BE | generation u64 BE      in the dirty family, written blindly, value empty
 //! ```
-//! A *segment* is a sixteenth of a slot. A commit puts a mark for each segment of its rows into its own batch, so that
-//! row and mark survive a crash together, but only if the segment is not marked already: a bitmap in memory says so,
-//! and its bit is set only once a batch with the mark is written. So what relies on a bit comes after the mark in the
-//! log, and there is no crash that keeps the one and loses the other.
+//! A *segment* is a sixteenth of a slot. A commit adds a mark for each segment that it changes to its own
+//! batch, so a row and its mark survive a crash together. To keep commits cheap, it skips segments that an
+//! in-memory bitmap shows as already marked. A bit is set only after the batch with the mark has been
+//! written. So a commit that relies on the bit follows the mark in the write-ahead log, and no crash can
+//! preserve its rows but lose the mark.
 //!
-//! Whoever hashes a segment anew must know which rows it has seen. Commits run in *generations*, counted by parity. To
-//! take segments ([`Marks::take`]), the generation is ended: the bitmap of the next one begins without them (and with
-//! all others, whose marks stay), and the commits of the ended one are waited for. Their rows can then be read; commits
-//! of the next generation mark the taken segments anew, under its number. So the marks to delete, together with the
-//! new sums, are those of the taken segments up to the ended generation.
+//! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to
+//! *generations*, of which at most two are active, indexed by parity. [`Marks::take`] starts a new
+//! generation, whose bitmap omits the segments to be rehashed, and waits for the commits of the previous one.
+//! Their rows are then readable, and later commits mark those segments again under the new generation number.
+//! The batch that stores the new digests deletes the marks of those segments up to the ended generation.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -21,11 +22,11 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::StorageError;
 use crate::key::{SLOTS, Slot};
 
-/// How many segments a slot is cut into: one bit each of a [`Mask`].
+/// Number of segments per slot: one for each bit of a [`Mask`].
 pub(crate) const SEGMENTS_PER_SLOT: u32 = 16;
-/// How many bits of a position prefix are below its segment.
+/// Number of low bits of a position prefix that give the offset within its segment.
 pub(crate) const SEGMENT_SHIFT: u32 = 14;
-/// Segments of one slot, the lowest in the lowest bit.
+/// A set of segments of one slot. The lowest bit is the first segment.
 pub(crate) type Mask = u16;
 
 const SEGMENT_BITS_OF_SLOT: u32 = 4;
@@ -46,19 +47,19 @@ fn mask_of(bitmap: &Bitmap, slot: Slot) -> Mask {
     Mask::try_from(word >> shift & u64::from(Mask::MAX)).expect("the other masks were cleared")
 }
 
-/// The segments that are marked, and the commits under way that may mark more.
+/// The dirty segments, and the in-flight commits that may mark more.
 pub(crate) struct Marks {
     generation: AtomicU64,
-    /// Commits under way of generations of even and of odd number.
+    /// Number of in-flight commits, by the parity of their generation.
     under_way: [AtomicU64; 2],
-    /// What is marked, as commits of even and of odd generations see it.
+    /// The dirty segments as seen by commits, by the parity of their generation.
     marked: [Bitmap; 2],
     is_awaited: AtomicBool,
     waiting: Mutex<()>,
     ended: Condvar,
 }
 
-/// A commit under way.
+/// A guard that counts a commit as in flight in its generation until it is dropped.
 pub(crate) struct Entered<'a> {
     marks: &'a Marks,
     generation: u64,
@@ -72,14 +73,14 @@ pub(crate) fn mark_key(segment: u32, generation: u64) -> [u8; 12] {
     key
 }
 
-/// Takes the key of a mark apart: segment and generation.
+/// Decodes the key of a dirty mark into its segment and generation.
 pub(crate) fn decode_mark(key: &[u8]) -> Result<(u32, u64), StorageError> {
     let parts = key.split_first_chunk::<4>().and_then(|(segment, generation)| {
         let segment = u32::from_be_bytes(*segment);
         let is_segment = segment >> SEGMENT_BITS_OF_SLOT < u32::from(SLOTS);
         is_segment.then_some((segment, u64::from_be_bytes(generation.try_into().ok()?)))
     });
-    parts.ok_or_else(|| StorageError::damaged("a dirty mark does not parse"))
+    parts.ok_or_else(|| StorageError::damaged("malformed dirty mark of a Merkle tree"))
 }
 
 /// The segment of a position prefix.
@@ -87,14 +88,14 @@ pub(crate) fn segment_of(prefix: u32) -> u32 {
     prefix >> SEGMENT_SHIFT
 }
 
-/// Slot and bit of a segment.
+/// The slot of `segment`, and its bit in the mask of that slot.
 pub(crate) fn place_of(segment: u32) -> (Slot, Mask) {
     let slot = Slot::try_from(segment >> SEGMENT_BITS_OF_SLOT).unwrap_or(Slot::MAX);
     (slot, 1 << (segment % SEGMENTS_PER_SLOT))
 }
 
 impl Marks {
-    /// Nothing is marked, and the next mark is of `generation`.
+    /// Creates an empty set of dirty marks, starting at `generation`.
     pub(crate) fn new(generation: u64) -> Marks {
         let bitmap =
             || std::iter::repeat_with(AtomicU64::default).take(usize::from(SLOTS / SLOTS_PER_WORD)).collect();
@@ -108,7 +109,7 @@ impl Marks {
         }
     }
 
-    /// A commit begins. Its segments are marked in the generation that this puts it into.
+    /// Registers a commit in the current generation.
     pub(crate) fn enter(&self) -> Entered<'_> {
         loop {
             let generation = self.generation.load(Ordering::SeqCst);
@@ -120,8 +121,9 @@ impl Marks {
         }
     }
 
-    /// Ends the generation and takes `wanted`, which ascends, out of what is marked. On return every commit of the ended
-    /// generation, whose number this gives, is done. Not to be called by two threads at once: it needs the lock on hashing.
+    /// Ends the current generation, and removes `segments`, which must be sorted by slot, from the dirty set.
+    /// Waits for all commits of that generation, and returns its number. The caller must hold the hashing
+    /// lock.
     pub(crate) fn take(&self, wanted: &[(Slot, Mask)]) -> u64 {
         let ended = self.end_generation(wanted);
         self.await_commits_of(ended);
@@ -129,7 +131,8 @@ impl Marks {
         ended
     }
 
-    /// The first step: new commits are of the next generation, to which nothing of `wanted` is marked.
+    /// Step 1 of [`Marks::take`]: starts the next generation, in which `segments` are clean. Returns the
+    /// number of the ended generation.
     pub(crate) fn end_generation(&self, wanted: &[(Slot, Mask)]) -> u64 {
         let ended = self.generation.load(Ordering::SeqCst);
         self.for_each_rest(ended, wanted, |new, rest| new.store(rest, Ordering::Release));
@@ -137,7 +140,7 @@ impl Marks {
         ended
     }
 
-    /// The second step: waits for the commits of the ended generation.
+    /// Step 2: waits for the commits of the ended generation.
     fn await_commits_of(&self, generation: u64) {
         if self.is_quiet(generation) {
             return;
@@ -150,12 +153,13 @@ impl Marks {
         self.is_awaited.store(false, Ordering::SeqCst);
     }
 
-    /// Whether no commit of `generation` is under way.
+    /// Whether no commit of `generation` is in flight.
     pub(crate) fn is_quiet(&self, generation: u64) -> bool {
         by_parity(&self.under_way, generation).load(Ordering::SeqCst) == 0
     }
 
-    /// The last step: what these commits have marked beside `wanted` is marked to the next generation, too.
+    /// Step 3: copies the marks that the commits of generation `ended` have set to the next generation,
+    /// except for `segments`.
     pub(crate) fn carry_over(&self, ended: u64, wanted: &[(Slot, Mask)]) {
         self.for_each_rest(ended, wanted, |new, rest| {
             if rest != 0 {
@@ -164,7 +168,8 @@ impl Marks {
         });
     }
 
-    /// Calls `visit` with each word of the next generation's bitmap, and the marks of `ended` in that word without `wanted`.
+    /// Calls `visit` with each word of the next generation's bitmap, and with the same word of generation
+    /// `ended` minus `segments`.
     fn for_each_rest(&self, ended: u64, wanted: &[(Slot, Mask)], mut visit: impl FnMut(&AtomicU64, u64)) {
         let (old, new) = (by_parity(&self.marked, ended), by_parity(&self.marked, ended + 1));
         let mut wanted = wanted.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
@@ -177,7 +182,7 @@ impl Marks {
         }
     }
 
-    /// Marks segments of slots in memory: their marks are durable.
+    /// Sets the bits of `segments` in memory. Their marks must already be durable.
     pub(crate) fn set(&self, segments: impl IntoIterator<Item = (Slot, Mask)>) {
         let entered = self.enter();
         for (slot, mask) in segments {
@@ -185,12 +190,12 @@ impl Marks {
         }
     }
 
-    /// What is marked of `slot`.
+    /// The dirty segments of `slot`.
     pub(crate) fn of(&self, slot: Slot) -> Mask {
         mask_of(by_parity(&self.marked, self.generation.load(Ordering::SeqCst)), slot)
     }
 
-    /// How many segments are marked.
+    /// Number of dirty segments.
     pub(crate) fn count(&self) -> u64 {
         let marked = by_parity(&self.marked, self.generation.load(Ordering::SeqCst));
         marked.iter().map(|bits| u64::from(bits.load(Ordering::Relaxed).count_ones())).sum()
@@ -198,18 +203,18 @@ impl Marks {
 }
 
 impl Entered<'_> {
-    /// The generation that the commit's marks are of.
+    /// The generation under which the commit writes its marks.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Whether a durable mark of `segment` is known.
+    /// Whether `segment` is known to have a durable mark.
     pub(crate) fn has(&self, segment: u32) -> bool {
         let (slot, bit) = place_of(segment);
         mask_of(self.bitmap(), slot) & bit != 0
     }
 
-    /// Marks of `mask` in `slot` are durable.
+    /// Records that the segments `mask` of `slot` have durable marks.
     pub(crate) fn set(&self, slot: Slot, mask: Mask) {
         let (index, shift) = word_of(slot);
         if let Some(word) = self.bitmap().get(index) {

@@ -4,9 +4,9 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
-    reason = "a test that is wrong fails"
+    reason = "a panic in a test is a test failure"
 )]
-#![allow(dead_code, reason = "each test binary uses its part")]
+#![allow(dead_code, reason = "each test binary uses only some helpers")]
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet, VersionVector};
 use gyre_storage::{
@@ -15,7 +15,7 @@ use gyre_storage::{
 };
 
 /// Generates one test per engine for each claim, which is a function that takes a [`Disk`].
-#[allow(unused_macros, reason = "each test binary uses its part")]
+#[allow(unused_macros, reason = "each test binary uses only some helpers")]
 macro_rules! contract {
     ($($claim:ident),* $(,)?) => {
         mod memory {
@@ -31,7 +31,7 @@ macro_rules! contract {
         }
     };
 }
-#[allow(unused_imports, reason = "each test binary uses its part")]
+#[allow(unused_imports, reason = "each test binary uses only some helpers")]
 pub(crate) use contract;
 
 /// A location where a store can be opened, closed and reopened.
@@ -57,7 +57,7 @@ impl Disk {
     }
 
     /// Simulates a crash; call it after closing every store on the disk. It models a killed process and, on
-    /// an in-memory disk, a power failure that only the first `kept` unsynced batches survive.
+    /// an in-memory disk, a power failure that only the first `surviving` unsynced batches survive.
     pub(crate) fn crash(&self, kept: usize) {
         match self {
             Disk::Memory(disk) => disk.crash(kept),

@@ -140,17 +140,17 @@ fn sibling_cells_join_and_yield_to_a_newer_register(disk: &Disk) {
         let base = version(5, 1);
         commit(&store, &[set(key, 5, b"plain")]);
         commit(&store, &[siblings(key, 1, 6, base, &[], &[(6, b"one")])]);
-        assert_eq!(shown(&read(&store, key)), ["one", "plain"], "nobody has seen the plain value");
+        assert_eq!(shown(&read(&store, key)), ["one", "plain"], "no context covers the plain value");
         commit(&store, &[siblings(key, 2, 7, base, &[(PLAIN, 5)], &[(7, b"two")])]);
         assert_eq!(shown(&read(&store, key)), ["two", "one"]);
         assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "a plain read shows the newest");
         assert_eq!(read(&store, key).sibling_cells().count(), 2);
         commit(&store, &[siblings(key, 1, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], &[(8, b"both")])]);
         assert_eq!(shown(&read(&store, key)), ["both"]);
-        assert_eq!(read(&store, key).sibling_cells().count(), 1, "a cell that says nothing new is void");
+        assert_eq!(read(&store, key).sibling_cells().count(), 1, "a redundant cell is dropped");
         let newer = siblings(key, 3, 11, version(10, 1), &[], &[(11, b"newer")]);
         commit(&store, &[newer]);
-        assert_eq!(shown(&read(&store, key)), ["newer"], "its register may still come");
+        assert_eq!(shown(&read(&store, key)), ["newer"], "the cell's base register may still arrive");
         commit(&store, &[delete(key, 9)]);
         assert_eq!(shown(&read(&store, key)), ["newer"]);
         commit(&store, &[set(key, 12, b"again")]);
@@ -265,7 +265,7 @@ fn count_leaves_out_the_dead(disk: &Disk) {
     commit(&store, &[expiring(b"expired", 1, b"v", 1_000), expiring(b"lasting", 1, b"v", 1_001)]);
     commit(&store, &[count(b"counter", 1, 1, Version::ZERO, 0)]);
     assert_eq!(live(&store, 0, NOW), 3);
-    assert_eq!(all_keys(&store, 10).len(), 5, "a scan gives the dead too");
+    assert_eq!(all_keys(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
 }
 
 fn horizon_hides_and_compaction_drops(disk: &Disk) {
@@ -278,7 +278,7 @@ fn horizon_hides_and_compaction_drops(disk: &Disk) {
         assert_eq!(read(store, b"old").base(), version(7, 0));
         assert_eq!(value(store, b"new").as_deref(), Some(&b"v"[..]));
         assert!(!read(store, b"new").has_counters());
-        assert_eq!(all_keys(store, 10).len(), 2, "only what the horizon leaves");
+        assert_eq!(all_keys(store, 10).len(), 2, "only keys that survive the flush");
     };
     check(&store);
     drop(store);
@@ -286,7 +286,7 @@ fn horizon_hides_and_compaction_drops(disk: &Disk) {
     check(&store);
     store.compact().unwrap();
     check(&store);
-    assert_eq!(store.stats().engine.rows_estimated, 2, "of four rows two are past their horizon");
+    assert_eq!(store.stats().engine.rows_estimated, 2, "two of the four rows were flushed");
     commit(&store, &[set(b"old", 6, b"late")]);
     check(&store);
 }
@@ -305,7 +305,7 @@ fn compaction_changes_no_record(disk: &Disk) {
     for (_, key, record) in &before {
         assert_eq!(&read(&store, key), record);
     }
-    assert_eq!(store.stats().engine.rows_estimated, 5, "one row a cell");
+    assert_eq!(store.stats().engine.rows_estimated, 5, "one row per cell");
 }
 
 fn expiry_index_gives_due_rows_in_order(disk: &Disk) {

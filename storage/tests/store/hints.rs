@@ -113,7 +113,7 @@ fn a_hint_alone_is_a_commit(disk: &Disk) {
     let store = disk.open();
     let mut batch = store.batch();
     assert!(store.hint(&mut batch, 7, key(b"a"), version(1, 1)));
-    assert_eq!((batch.is_empty(), batch.len()), (false, 0), "no row, and yet something");
+    assert_eq!((batch.is_empty(), batch.len()), (false, 0), "the batch has no row, but is not empty");
     store.commit(&mut batch).unwrap();
     assert!(batch.is_empty());
     assert_eq!(all(&store, 7).len(), 1);
@@ -139,14 +139,14 @@ fn over_the_bound_a_hint_becomes_a_mark_and_the_row_is_stored(disk: &Disk) {
     write(&store, &set(b"a", 1, b"v"), &[7]);
     write(&store, &set(b"b", 2, b"v"), &[7, 8]);
     write(&store, &set(b"a", 3, b"v"), &[7]);
-    assert_eq!(all(&store, 7).len(), 1, "what has a hint may have it renewed");
+    assert_eq!(all(&store, 7).len(), 1, "an existing hint can still be updated");
     assert_eq!(all(&store, 7)[0].missed, Hlc(3));
     assert!(!store.read(key(b"b")).unwrap().is_absent());
     assert_eq!(store.marked_slots().unwrap(), [(key(b"b").slot(), Hlc(2))]);
     assert_eq!((store.hint_counts().dropped, store.hint_counts().kept), (2, 2));
     store.drop_hints(7, &all(&store, 7)).unwrap();
     write(&store, &set(b"b", 4, b"v"), &[7]);
-    assert_eq!(names(&all(&store, 7)), ["b".to_owned()].into(), "there is room again");
+    assert_eq!(names(&all(&store, 7)), ["b".to_owned()].into(), "hints are stored again below the limit");
 }
 
 fn a_closed_target_gets_marks_instead_of_hints(disk: &Disk) {
@@ -194,7 +194,7 @@ fn old_hints_expire_with_a_mark_in_bounded_steps(disk: &Disk) {
     assert_eq!(marked(), slots);
     let without_eight = ExpiryPass::without([8].into());
     assert_eq!(store.expire_hints(without_eight, Hlc(0), 99).unwrap(), None);
-    assert_eq!((all(&store, 7).len(), all(&store, 8).len()), (10, 0), "that node is gone");
+    assert_eq!((all(&store, 7).len(), all(&store, 8).len()), (10, 0), "the hints of a departed node are removed");
     assert!(marked().len() > slots.len());
 }
 
@@ -209,15 +209,15 @@ fn forgetting_removes_every_row_the_record_covers_and_nothing_newer(disk: &Disk)
         commit(&store, &[count(b"k", 3, 23, version(19, 1), 4)]);
         assert!(store.forget(key(b"k"), &handed).unwrap());
         let left = store.read(key(b"k")).unwrap();
-        assert_eq!(left, Record::of_row(&count(b"k", 3, 23, version(19, 1), 4)), "only what is newer");
+        assert_eq!(left, Record::of_row(&count(b"k", 3, 23, version(19, 1), 4)), "only newer rows remain");
         assert!(!store.read(key(b"kk")).unwrap().is_absent());
         assert!(store.forget(key(b"k"), &left).unwrap());
         assert!(store.read(key(b"k")).unwrap().is_absent());
-        assert!(!store.forget(key(b"k"), &left).unwrap(), "nothing is left to forget");
+        assert!(!store.forget(key(b"k"), &left).unwrap(), "no rows are left to delete");
         store.compact().unwrap();
         assert!(store.read(key(b"k")).unwrap().is_absent());
         commit(&store, &[set(b"k", 19, b"v")]);
-        assert_eq!(store.read(key(b"k")).unwrap().base(), version(19, 1), "a row may come back");
+        assert_eq!(store.read(key(b"k")).unwrap().base(), version(19, 1), "a deleted row can be stored again");
         store.forget(key(b"k"), &handed).unwrap();
     }
 }
@@ -241,7 +241,7 @@ fn a_forgotten_key_leaves_cache_scans_and_the_expiry_index(disk: &Disk) {
     assert_eq!(scan(&store).entries.len(), 2);
     let record = store.read(key(b"k")).unwrap();
     assert!(store.forget(key(b"k"), &record).unwrap());
-    assert_eq!(scan(&store).entries.len(), 1, "not even from what was read ahead");
+    assert_eq!(scan(&store).entries.len(), 1, "a scan does not return the deleted key");
     assert!(store.read(key(b"k")).unwrap().is_absent());
     assert_eq!(store.expired(UnixMillis(1_000), 10).unwrap().len(), 1);
     drop(store);
@@ -294,7 +294,7 @@ fn a_failing_disk_poisons_whatever_was_written() {
     disk.fail_writes(true);
     store.drop_hints(7, &hints).unwrap_err();
     assert!(store.poisoned().is_some());
-    assert_eq!(stats(&store, 7).0, 1, "what was not removed still counts");
+    assert_eq!(stats(&store, 7).0, 1, "a hint whose removal failed is still counted");
 }
 
 /// Races writers that store hints against a replayer that delivers and deletes them. At the end, every row
@@ -334,9 +334,9 @@ fn race(store: &Store) {
     replay();
     assert!(all(store, 7).is_empty() && store.hint_stats().is_empty());
     let last = held.iter().map(|held| held.load(Ordering::SeqCst)).max().unwrap();
-    assert_eq!(last, clock.load(Ordering::SeqCst) - 1, "the very last row was handed over");
+    assert_eq!(last, clock.load(Ordering::SeqCst) - 1, "the last row was handed off");
     for name in &names {
-        assert!(store.read(key(name)).unwrap().is_absent(), "and everything was forgotten");
+        assert!(store.read(key(name)).unwrap().is_absent(), "all fallback rows were deleted");
     }
 }
 

@@ -70,7 +70,7 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let mut last = 0;
     let take = |line: String| line.rsplit_once("acknowledged ").and_then(|(_, number)| number.parse().ok());
     while last < commits {
-        let line = lines.next().expect("the victim lives").unwrap();
+        let line = lines.next().expect("the child process is still running").unwrap();
         last = take(line).unwrap_or(last);
     }
     child.kill().unwrap();
@@ -101,7 +101,7 @@ fn check_trees(store: &Store) {
     let before = store.tree_stats();
     let slots: Vec<PrefixRange> = (0..SLOTS).map(PrefixRange::of_slot).collect();
     assert_eq!(store.tree_sums(&slots).unwrap(), recomputed(store).tree_sums(&slots).unwrap(), "{before:?}");
-    assert_eq!(before.stale_slots, 0, "marks say what is dirty");
+    assert_eq!(before.stale_slots, 0, "the dirty marks suffice, so no slot is stale");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn a_large_collection_is_read_in_part_or_waited_for(disk: &Disk) {
     change(&store, 1, &all[..3]);
     drop(store);
     let store = open(disk);
-    assert!(store.read_ready(key, true).unwrap().is_some(), "it is small");
+    assert!(store.read_ready(key, true).unwrap().is_some(), "a small collection is read directly");
     change(&store, 2, &all[3..]);
     drop(store);
     let store = open(disk);
@@ -62,9 +62,9 @@ fn a_large_collection_is_read_in_part_or_waited_for(disk: &Disk) {
         (1, true, false)
     );
     assert!(part.is_live(UnixMillis(1)) && part.bytes() < 1_000);
-    assert!(store.read_ready(key, true).unwrap().is_none(), "a part is not kept for all of it");
+    assert!(store.read_ready(key, true).unwrap().is_none(), "a projection is not cached as the whole record");
     assert_eq!(store.read(key).unwrap().elements().map(|elements| elements.len(Kind::Set)), Some(9));
-    assert!(store.try_read(key).unwrap().is_some(), "now it is in memory");
+    assert!(store.try_read(key).unwrap().is_some(), "the full read has cached the collection");
 }
 
 fn a_part_is_the_same_from_memory_and_from_disk(disk: &Disk) {
@@ -152,5 +152,5 @@ fn a_collection_weighs_as_its_elements_until_it_is_deleted_and_they_go(disk: &Di
     commit(&store, &[delete(KEY, 7)]);
     assert_eq!(store.weigh(&all).unwrap().bytes, 0);
     store.compact().unwrap();
-    assert_eq!(store.stats().engine.rows_estimated, 1, "the tombstone");
+    assert_eq!(store.stats().engine.rows_estimated, 1, "only the tombstone remains");
 }

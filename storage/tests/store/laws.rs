@@ -107,7 +107,7 @@ fn reads_agree_with_the_scan(store: &Store) {
             let read = store.read(KeyRef::new(db, key)).unwrap();
             let horizon = store.horizon(db);
             let scanned = scanned.cloned().unwrap_or_default().under_horizon(horizon);
-            assert_eq!(read.digest(), scanned.digest(), "{read:?} beside {scanned:?}");
+            assert_eq!(read.digest(), scanned.digest(), "read {read:?}, scanned {scanned:?}");
             assert_eq!(read.view(LATE), scanned.view(LATE));
         }
     }
@@ -125,7 +125,7 @@ fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], cuts: usize, disk: imp
     apply(&repeated, shuffled, 2);
     sweep(&repeated);
     apply(&repeated, rows, 3);
-    assert_eq!(late(&state(&repeated)), late(&expected), "apply is idempotent, whatever is swept in between");
+    assert_eq!(late(&state(&repeated)), late(&expected), "apply is idempotent, even across a sweep");
     for store in [&straight, &commuted, &repeated] {
         reads_agree_with_the_scan(store);
         sweep(store);
@@ -133,7 +133,7 @@ fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], cuts: usize, disk: imp
     }
     let expected = state(&straight);
     for store in [&straight, &commuted, &repeated] {
-        assert_eq!(state(store), expected, "who has swept has the same, byte for byte");
+        assert_eq!(state(store), expected, "after sweeping, all stores are byte-identical");
         reads_agree_with_the_scan(store);
         store.compact().unwrap();
         assert_eq!(state(store), expected, "compaction changes nothing");
@@ -171,7 +171,7 @@ proptest! {
         prop_assert_eq!(
             a.merge(&b).under_horizon(horizon),
             a.under_horizon(horizon).merge(&b.under_horizon(horizon)),
-            "horizons distribute over merges"
+            "flushes distribute over merges"
         );
     }
 }

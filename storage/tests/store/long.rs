@@ -42,7 +42,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
         assert!(holds(&store, &key, &value), "{bytes} bytes");
         let versions = store.read_versions(KeyRef::new(0, &key)).unwrap();
         assert_eq!(versions.digest(), read(&store, &key).digest());
-        assert!(holds(&store, &key, &value), "and what was read without it is not kept");
+        assert!(holds(&store, &key, &value), "a record read without its string is not cached");
     }
     let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, true).unwrap();
     assert_eq!(page.entries.len(), 8);
@@ -114,7 +114,7 @@ fn a_long_string_is_whole_beside_elements_that_it_hides(disk: &Disk) {
 fn a_string_in_chunks_does_without_its_parts(disk: &Disk) {
     let (store, key) = (disk.open(), KeyRef::new(0, b"k"));
     commit(&store, &[expiring(b"k", 1, &long(1, 3 * PART_BYTES), 900)]);
-    assert!(store.try_read(key).unwrap().is_none(), "it takes time to put together");
+    assert!(store.try_read(key).unwrap().is_none(), "assembling a long string needs a blocking read");
     put(&store, 2, &[(Place::REWRITTEN, b""), (Place::chunk(0), b"changed")]);
     let record = store.try_read(key).unwrap().unwrap();
     assert_eq!(record.view(UnixMillis(899)), Some(View::Bytes(b"changed")));
@@ -123,7 +123,7 @@ fn a_string_in_chunks_does_without_its_parts(disk: &Disk) {
     assert_eq!(
         (step.expired, step.swept),
         (vec![(0, b"k".to_vec())], 1),
-        "its chunks are for the leader to delete"
+        "the primary must delete the chunks"
     );
 }
 
@@ -139,8 +139,8 @@ fn a_crash_among_the_parts_of_a_new_string_leaves_the_old_one() {
         drop(store);
         disk.crash(kept);
         let store = disk.open();
-        assert!(holds(&store, b"k", &old), "{kept} parts are there, their row is not");
+        assert!(holds(&store, b"k", &old), "{kept} new parts survived without their row");
         store.compact().unwrap();
-        assert!(holds(&store, b"k", &old), "{kept}: nor do they drive the old ones out");
+        assert!(holds(&store, b"k", &old), "{kept} new parts must not displace the old ones");
     }
 }

@@ -5,7 +5,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
-    reason = "a test that is wrong fails"
+    reason = "a panic in a test is a test failure"
 )]
 
 #[path = "../common/mod.rs"]

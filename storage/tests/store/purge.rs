@@ -67,14 +67,14 @@ fn the_steps_hide_and_then_remove(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", ms(5), b"v"), delete(b"k", ms(6)), set(b"other", ms(1), b"w")]);
     assert_eq!(read(&store, b"k").base(), version(ms(6), 1));
-    assert_eq!(purge(&store, b"k"), PurgeStep::default(), "without a horizon nothing is looked at");
+    assert_eq!(purge(&store, b"k"), PurgeStep::default(), "without a GC watermark, no key is scanned");
     raise(&store, &[b"k"], horizon(6, 0, 0));
     let ghost = read(&store, b"k");
     assert!(ghost.is_ghost() && ghost.rows(KeyRef::new(0, b"k")).next().is_none());
     assert_eq!(ghost.digest(), Record::ABSENT.digest());
     assert!(ghost.register().unwrap().is_expired(UnixMillis(0)), "an increment begins a new register");
     raise(&store, &[b"k"], horizon(6, 6, 0));
-    assert!(read(&store, b"k").is_absent(), "an increment begins at nothing");
+    assert!(read(&store, b"k").is_absent(), "an increment treats the key as new");
     assert_eq!(purge(&store, b"k").rows, 0);
     raise(&store, &[b"k"], horizon(6, 6, 6));
     assert_eq!(keys_on_disk(&store), 2);
@@ -127,8 +127,8 @@ fn what_lives_or_is_newer_stays(disk: &Disk) {
         assert_eq!(purge(&store, key).rows, 0);
     }
     assert!(read(&store, b"expired").is_absent());
-    assert_eq!(purge(&store, b"expired").keys, 1, "whether it was swept or not");
-    assert!(store.expired(UnixMillis(20), 9).unwrap().is_empty(), "its entry goes with it");
+    assert_eq!(purge(&store, b"expired").keys, 1, "an expired key is purged even if unswept");
+    assert!(store.expired(UnixMillis(20), 9).unwrap().is_empty(), "the expiry index entry is removed too");
     assert_eq!(store.expired(UnixMillis(21), 9).unwrap().len(), 1);
 }
 
@@ -142,7 +142,7 @@ fn all_rows_of_a_dead_key_go_at_once(disk: &Disk) {
     commit(&store, &[delete(b"k", ms(6))]);
     raise(&store, &[b"k"], horizon(9, 9, 9));
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows), (1, 6), "older rows, void cells, the tombstone");
+    assert_eq!((step.keys, step.rows), (1, 6), "older rows, superseded cells, the tombstone");
     assert_eq!(keys_on_disk(&store), 0);
     store.compact().unwrap();
     drop(store);
@@ -171,7 +171,7 @@ fn counters_that_begin_at_nothing_live_beside_what_is_dead(disk: &Disk) {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
         assert_eq!(merged, [read(&purged, b"n"), read(&purged, b"n")]);
     }
-    assert_eq!(purge(&hiding, b"n").rows, 3, "what is dead goes, the cell stays");
+    assert_eq!(purge(&hiding, b"n").rows, 3, "dead rows are removed, the new cell stays");
     assert_eq!(read(&hiding, b"n").view(UnixMillis(0)), Some(View::Integer(7)));
 }
 
@@ -229,7 +229,7 @@ fn siblings_that_are_all_deleted_or_expired_are_dead(disk: &Disk) {
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
     raise(&store, &[b"k"], horizon(9, 9, 9));
-    assert_eq!(purge(&store, b"k").keys, 0, "nobody has seen the plain value replaced");
+    assert_eq!(purge(&store, b"k").keys, 0, "no context covers the plain value");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(View::Bytes(b"v")));
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
@@ -246,7 +246,7 @@ fn void_sibling_cells_go_and_what_counts_stays(disk: &Disk) {
     commit(&store, &[siblings(3, ms(4), Version::ZERO, &seen, &[(ms(4), None)])]);
     let before = (read(&store, b"k"), sum(&store));
     raise(&store, &[b"k"], horizon(2, 2, 2));
-    assert_eq!(purge(&store, b"k").rows, 1, "only what the horizon has passed");
+    assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark");
     raise(&store, &[b"k"], horizon(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (0, 1));
@@ -344,7 +344,7 @@ fn a_step_goes_from_slot_to_slot_until_it_has_looked_at_enough(disk: &Disk) {
     raise(&store, &[b"a", b"b", b"c"], horizon(5, 5, 5));
     let slots = [b"a", b"b", b"c"].map(|tag| (slot(tag), None));
     let steps = store.purge_slots(&slots, 60).unwrap();
-    assert_eq!(steps.len(), 2, "it does not come to the third");
+    assert_eq!(steps.len(), 2, "the step ends before the third slot");
     assert_eq!((steps[0].keys, steps[0].next), (40, None));
     assert!(steps[1].keys >= 20 && steps[1].next.is_some(), "{steps:?}");
     let rest = store.purge_slots(&[(slot(b"b"), steps[1].next), (slot(b"c"), None)], 100).unwrap();
@@ -364,7 +364,7 @@ fn a_crash_brings_back_a_whole_key_or_nothing(disk: &Disk) {
     drop(store);
     memory.crash(1);
     let store = disk.open();
-    assert_eq!(store.purge_horizon(slot(b"a")), horizon(5, 5, 5), "horizons are synced");
+    assert_eq!(store.purge_horizon(slot(b"a")), horizon(5, 5, 5), "GC watermarks are synced");
     assert_eq!(keys_on_disk(&store), 1);
     // If only the tombstone had been removed, the value would be resurrected.
     store.compact().unwrap();

@@ -56,11 +56,11 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
         assert_eq!(store.read(KeyRef::new(3, b"a")).unwrap(), swept(9, 10));
         assert_eq!(live(store, 0, NOW), 2);
         let after: Vec<u64> = state(store).iter().map(|(_, _, record)| record.digest()).collect();
-        assert_eq!(after, digests, "digests do not tell");
-        assert_eq!(store.tree_sums(&[PrefixRange::ALL]).unwrap(), sums, "nor do trees");
+        assert_eq!(after, digests, "sweeping changes no record digest");
+        assert_eq!(store.tree_sums(&[PrefixRange::ALL]).unwrap(), sums, "sweeping changes no Merkle digest");
     };
     check(&store);
-    assert_eq!(sweep(&store), SweepStep::default(), "nothing is left that is due");
+    assert_eq!(sweep(&store), SweepStep::default(), "no due entries remain");
     assert_eq!(store.expired(UnixMillis(u64::MAX), 10).unwrap().len(), 1);
     drop(store);
     let store = disk.open();
@@ -89,7 +89,7 @@ fn a_collection_that_has_expired_is_named_until_it_is_deleted(disk: &Disk) {
     }
     commit(&store, &[delete(b"over", 9)]);
     assert_eq!(sweep(&store).expired, []);
-    assert_eq!(sweep(&store), SweepStep::default(), "nothing is left that is due");
+    assert_eq!(sweep(&store), SweepStep::default(), "no due entries remain");
     let is_there = |key| read(&store, key).view(UnixMillis(1_000)).is_some();
     assert!(is_there(b"stays") && is_there(b"prolonged"));
 }
@@ -113,7 +113,7 @@ fn a_pass_goes_on_where_it_stopped(disk: &Disk) {
     }
     assert_eq!(sizes, [10, 10, 5]);
     let step = sweep(&store);
-    assert_eq!((step.due, step.swept), (3, 1), "of the late ones only the newest is there");
+    assert_eq!((step.due, step.swept), (3, 1), "only the newest of the late rows is swept");
 }
 
 fn a_superseded_row_only_loses_its_entry(disk: &Disk) {
@@ -131,7 +131,7 @@ fn a_superseded_row_only_loses_its_entry(disk: &Disk) {
     assert_eq!(
         store.expired(UnixMillis(u64::MAX), 10).unwrap().len(),
         1,
-        "that of the row that still expires"
+        "only the entry of the unexpired row remains"
     );
     assert_eq!(read(&store, b"prolonged").expiry(NOW), Some(UnixMillis(5_000)));
 }
@@ -198,7 +198,7 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
     let check = |store: &Store, expected: &[(u64, bool)]| {
         let record = read(store, b"k");
         assert_eq!(held(&record), expected);
-        assert_eq!(record.siblings(NOW), shown, "what was shown is shown");
+        assert_eq!(record.siblings(NOW), shown, "the visible siblings are unchanged");
         // A reader whose clock is far behind must not see a swept sibling as an empty value.
         let swept = expected.iter().filter(|(_, is_swept)| *is_swept).count();
         assert_eq!(record.siblings(UnixMillis(0)).len(), expected.len() - swept);
@@ -206,14 +206,14 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
     };
     let after = [(1, true), (2, false), (3, false), (4, true)];
     check(&store, &after);
-    assert_eq!(sweep(&store).due, 0, "until the next expires");
+    assert_eq!(sweep(&store).due, 0, "nothing is due until the next sibling expires");
     for is_cached in [false, true] {
         if is_cached {
             check(&store, &after);
         }
         commit(&store, &[row]);
         assert_eq!(held(&read(&store, b"k")).len(), 4);
-        assert_eq!(sweep(&store).swept, 1, "what is delivered once more is swept once more");
+        assert_eq!(sweep(&store).swept, 1, "a redelivered row is swept again");
         check(&store, &after);
     }
     store.compact().unwrap();
@@ -240,7 +240,7 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     commit(&other, &half.rows(KeyRef::new(0, b"k")).collect::<Vec<_>>());
     let merged = read(&one, b"k").merge(&half);
     assert_eq!(merged, half.merge(&read(&one, b"k")));
-    assert_eq!(merged, read(&one, b"k"), "of a row and the same half swept the whole one stays");
+    assert_eq!(merged, read(&one, b"k"), "the unswept row wins over its partly swept form");
     let step = sweep(&one);
     assert_eq!((step.due, step.swept, step.bytes_freed), (3, 2, 300));
     assert_eq!(sweep(&other).swept, 1);
@@ -292,7 +292,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
                             commit(store, &[row]);
                         }
                         let seen = store.read(KeyRef::new(0, &name)).unwrap();
-                        assert!(seen.base() >= row.version, "reads do not go back");
+                        assert!(seen.base() >= row.version, "reads are monotonic");
                     }
                 })
             })

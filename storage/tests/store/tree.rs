@@ -68,7 +68,7 @@ fn sums_follow_every_kind_of_write(disk: &Disk) {
     for rows in steps {
         commit(&store, rows);
         check(&store);
-        assert!(!seen.contains(&total(&store)), "a write changes the sum: {rows:?}");
+        assert!(!seen.contains(&total(&store)), "a write changes the digest: {rows:?}");
         seen.push(total(&store));
     }
     assert_eq!(total(&store).keys, 5);
@@ -131,7 +131,7 @@ fn void_counters_and_flushed_rows_do_not_count(disk: &Disk) {
     }
     let before = total(&other);
     commit(&store, &[count(b"n", 3, 8, version(4, 1), 7)]);
-    assert_eq!(total(&store), before, "a cell on an older base is void");
+    assert_eq!(total(&store), before, "a cell on an older base is superseded");
     // A counter cell written after the flush, with a base from before it.
     commit(&store, &[count(b"alone", 3, 21, version(4, 1), 7)]);
     for replica in [&store, &other] {
@@ -252,8 +252,8 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
         from = page.next;
         pages += 1;
     }
-    assert_eq!(states.len(), 300, "what was flushed is not among them");
-    assert!(pages >= 12, "each page passes 50 keys of 600: {pages}");
+    assert_eq!(states.len(), 300, "flushed keys are omitted");
+    assert!(pages >= 12, "each page scans 50 of 600 keys: {pages}");
     assert_eq!(states.iter().filter(|state| state.is_live).count(), 200);
     let mut wanted: Vec<u64> =
         states.iter().filter(|state| state.newest >= version(260, 0)).map(|state| state.hash).collect();

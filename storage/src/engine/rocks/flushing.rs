@@ -54,7 +54,7 @@ fn ask(db: &DB) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test that is wrong fails")]
+    #![allow(clippy::unwrap_used, reason = "a panic in a test is a test failure")]
 
     use std::time::Instant;
 
@@ -83,7 +83,7 @@ mod tests {
         let begun = Instant::now();
         flushing(&db, || {
             while waiting() > 0 {
-                assert!(begun.elapsed() < Duration::from_secs(60), "{} memtables still wait", waiting());
+                assert!(begun.elapsed() < Duration::from_secs(60), "{} memtables are still unflushed", waiting());
                 thread::sleep(Duration::from_millis(1));
             }
         });

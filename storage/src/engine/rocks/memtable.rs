@@ -10,18 +10,18 @@ const BUCKET_BYTES: usize = 256;
 ///
 /// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
 /// other keys correctly, at the cost of a skip list.
-#[expect(clippy::expect_used, reason = "what is linked into the program is there")]
+#[expect(clippy::expect_used, reason = "the memtable is statically linked, so its option string always parses")]
 pub(super) fn in_buckets(bytes: usize) -> Options {
     // The memtable rounds this up to a power of two.
     let buckets = bytes / BUCKET_BYTES;
     Options::default()
         .get_options_from_string(format!("memtable_factory={{id=GyreRows;buckets={buckets}}}"))
-        .expect("the memtable is part of the program")
+        .expect("the GyreRows memtable is registered")
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a test that is wrong fails")]
+    #![allow(clippy::unwrap_used, reason = "a panic in a test is a test failure")]
 
     use std::collections::BTreeMap;
     use std::fs;
@@ -171,7 +171,7 @@ mod tests {
                     "{} of {before:?}",
                     forward.len()
                 );
-                assert_eq!(forward, backward, "one iterator shows one moment");
+                assert_eq!(forward, backward, "an iterator reads a consistent snapshot");
                 for (writer, count) in (0..).zip(&before).filter(|(_, count)| **count > 0) {
                     let last = key_of(writer, count - 1);
                     assert!(db.get(&last).unwrap().is_some());

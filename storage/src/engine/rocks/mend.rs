@@ -60,7 +60,7 @@ impl Rocks {
         let damaged = Arc::clone(&*self.database()?);
         let needed = integer(&damaged, properties::LIVE_SST_FILES_SIZE);
         if self.space().free < needed {
-            return Err(StorageError::Full { what: format!("no room for a copy of {} MiB", needed >> 20) });
+            return Err(StorageError::Full { what: format!("salvage needs {} MiB of free space", needed >> 20) });
         }
         // A compaction that hits the corruption would stop all writes.
         damaged.set_options(&[("disable_auto_compactions", "true")]).map_err(failed)?;
@@ -177,7 +177,7 @@ impl Copy {
                 }
             }
             if self.followed == before {
-                return Err(StorageError::damaged("the log ends before what was written last"));
+                return Err(StorageError::damaged("the write-ahead log ends before the latest write"));
             }
         }
         Ok(())

@@ -99,7 +99,7 @@ fn a_counter_that_counts_on_what_is_to_come_counts_as_nothing() {
 fn a_flush_leaves_nothing_to_count() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 0);
-    // Without a cache, every count is in doubt.
+    // Without a cache, every count is inexact.
     set(&store, 0..3_000, 1);
     set(&store, 0..3_000, 2);
     let reads = disk.rows_read();
@@ -189,7 +189,7 @@ fn too_many_keys_are_not_learnt() {
         while store.settle_counts(NOW, 100).unwrap() {}
         assert_eq!(store.knows_all_keys(), knows);
         assert!((0..500).all(|key| read(&store, key)) && !(500..900).any(|key| read(&store, key)));
-        assert_eq!(keys(&store), 500, "who asks has the rest counted");
+        assert_eq!(keys(&store), 500, "the remaining slots are counted on demand");
     }
 }
 
@@ -221,7 +221,7 @@ enum Event {
     Wait {
         ms: u64,
     },
-    /// Requesting a count recounts the slots in doubt.
+    /// Requesting a count recounts the inexact slots.
     Count,
 }
 

@@ -142,7 +142,7 @@ fn disk_before() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, simulates a power failure that keeps `kept` unsynced batches, and checks the
+/// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks the
 /// result. Returns the number of unsynced batches, or `None` if this interleaving would block.
 fn run(steps: &[Step], kept: Option<usize>) -> Option<usize> {
     let disk = disk_before();
@@ -220,7 +220,7 @@ fn generation_ends_only_after_its_commits() {
         }
         later.written();
     });
-    assert_eq!(store.tree.marks.count(), 1, "what it has marked is carried over");
+    assert_eq!(store.tree.marks.count(), 1, "the commit's dirty mark is carried over");
 }
 
 #[test]
