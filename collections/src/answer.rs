@@ -112,7 +112,7 @@ impl Answer {
         }
     }
 
-    /// Decodes the output of [`Answer::encode`]. Trailing bytes are an error.
+    /// Decodes the output of [`CollectionReply::encode`]. Trailing bytes are an error.
     pub fn decode(bytes: &[u8]) -> Result<Answer, Malformed> {
         let mut rest = bytes;
         let answer = take(&mut rest, DEPTH_MAX).ok_or(Malformed)?;

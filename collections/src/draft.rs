@@ -44,7 +44,7 @@ impl End {
 /// The bit position of the primary rank in an actor ID.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
-/// The actor ID of the writer `name` when it acts as a key's primary with primary rank `rank`, its position
+/// The actor ID of the writer `writer_id` when it acts as a key's primary. `primary_rank` is its position
 /// in the key's preference list (0 for the first replica). Two nodes that act as the primary concurrently
 /// have different ranks.
 pub fn actor(name: u64, rank: usize) -> u64 {
@@ -229,13 +229,13 @@ impl Draft {
         self.elements.len(kind)
     }
 
-    /// Iterates over the elements from index `rank`: in list order for a list, and otherwise in an arbitrary
+    /// Iterates over the elements from `index`: in list order for a list, and otherwise in an arbitrary
     /// but stable order.
     pub fn iter(&self, kind: Kind, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().iter(kind, rank)
     }
 
-    /// Like [`Draft::iter`], but from the last element to the first.
+    /// Like [`KeyWriteSet::iter`], but from the last element to the first.
     pub fn iter_back(&self, kind: Kind) -> impl Iterator<Item = &Element> {
         let length = self.len(kind);
         (0..length.div_ceil(BLOCK)).rev().flat_map(move |block| {
@@ -249,12 +249,12 @@ impl Draft {
         self.at(Place::named(kind, name))
     }
 
-    /// The element with ID `place`.
+    /// The element with ID `id`.
     pub fn at(&self, place: Place) -> Option<&Element> {
         self.elements.get(place)
     }
 
-    /// Number of elements before the ID `place`.
+    /// Number of elements before the ID `id`.
     pub fn rank_of(&self, place: Place) -> usize {
         self.elements.all().rank_of(place)
     }
@@ -277,7 +277,7 @@ impl Draft {
         is_new
     }
 
-    /// Sets the name and value of the element with ID `place`.
+    /// Sets the name and value of the element with ID `id`.
     pub fn put_at(&mut self, place: Place, name: &[u8], value: &[u8]) {
         let was_there = self.elements.get(place).is_some();
         self.elements.put(place, Some(Element::new(place, OWN, name, value)), was_there);
@@ -288,7 +288,7 @@ impl Draft {
         self.remove_at(Place::named(kind, name))
     }
 
-    /// Removes the element with ID `place`. Returns whether it existed.
+    /// Removes the element with ID `id`. Returns whether it existed.
     pub fn remove_at(&mut self, place: Place) -> bool {
         let was_there = self.elements.get(place).is_some();
         if was_there {
@@ -297,7 +297,7 @@ impl Draft {
         was_there
     }
 
-    /// Removes the elements with the IDs `places`.
+    /// Removes the elements with the IDs `ids`.
     pub fn remove_all(&mut self, places: impl IntoIterator<Item = Place>) {
         for place in places {
             self.remove_at(place);
@@ -346,7 +346,7 @@ impl Draft {
         self.put(Kind::SortedSet, name, &score::value(score))
     }
 
-    /// Iterates over a sorted set in order of score and name, from index `rank`.
+    /// Iterates over a sorted set in order of score and name, from `index`.
     pub fn by_score(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().by_score(rank)
     }
@@ -373,7 +373,7 @@ impl Draft {
         self.put_in_list(at, value);
     }
 
-    /// Replaces the value at list index `rank`. Returns whether that index exists.
+    /// Replaces the value at `index` in a list. Returns whether that index exists.
     pub fn set(&mut self, rank: usize, value: &[u8]) -> bool {
         let place = self.iter(Kind::List, rank).next().map(|element| element.place);
         if let Some(place) = place {
@@ -382,7 +382,7 @@ impl Draft {
         place.is_some()
     }
 
-    /// Inserts an element before list index `rank`, or appends it if there is no such index.
+    /// Inserts an element before `index` in a list, or appends it if there is no such index.
     pub fn insert(&mut self, rank: usize, value: &[u8]) {
         let at = |rank: usize| self.iter(Kind::List, rank).next().map(|element| element.place.at);
         let (before, after) = (rank.checked_sub(1).and_then(at), at(rank));
@@ -400,7 +400,7 @@ impl Draft {
         self.put_in_list(at, value);
     }
 
-    /// Relabels the list elements around index `rank` to widen the gaps between their IDs, using the smallest
+    /// Relabels the list elements around `index` to widen the gaps between their IDs, using the smallest
     /// window that has enough space. A larger window requires larger gaps, which amortizes the cost of
     /// relabeling.
     fn space_out(&mut self, rank: usize) {
@@ -433,7 +433,7 @@ impl Draft {
         }
     }
 
-    /// Sets the value of the list element with ID `at`.
+    /// Sets the value of the list element with ID `position`.
     fn put_in_list(&mut self, at: u128, value: &[u8]) {
         self.put_at(Place { kind: Kind::List, at }, b"", value);
     }

@@ -25,7 +25,7 @@ pub fn dumped(key: &Draft) -> Option<Value> {
     })
 }
 
-/// Checks that `value` is within the limits on streams. Call it before [`restored`].
+/// Checks that `value` is within the limits on streams. Call it before [`from_rdb`].
 ///
 /// # Errors
 /// A group or consumer name is too long, or is repeated in too many pending entries.
@@ -42,7 +42,7 @@ pub fn check_restorable(value: &Value) -> Result<(), Refusal> {
     check_pending(owners.map(|consumer| consumer.name.as_slice()))
 }
 
-/// Converts `value` to the elements to [store](crate::replacement) at `now`. If `value` is a string, returns
+/// Converts `value` to the elements to [store](crate::replace_args) at `now`. If `value` is a string, returns
 /// it as the `Err`.
 pub fn restored(value: Value, now: UnixMillis) -> Result<Stored, Vec<u8>> {
     let unnamed = |value: Vec<u8>| (Vec::new(), value);

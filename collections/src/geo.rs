@@ -1,7 +1,7 @@
 //! Geospatial commands (`GEOADD` and others), which store positions as sorted set scores.
 //!
 //! A score is a 52-bit geohash that interleaves 26 bits each of longitude and latitude. A square of the map
-//! is therefore a score range, and a search reads only a few ranges: see [`area`](crate::area).
+//! is therefore a score range, and a search reads only a few ranges: see [`geohash`](crate::geohash).
 
 use gyre_storage::Element;
 

@@ -38,7 +38,7 @@ fn hmset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
     put_all(key, words, "ERR wrong number of arguments for 'hmset' command").map(|_| Answer::Ok)
 }
 
-/// Sets field-value pairs, and returns the number of fields added. `odd` is the error for a field without a
+/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error for a field without a
 /// value.
 fn put_all(key: &mut Draft, words: &[&[u8]], odd: &'static str) -> Result<usize, Refusal> {
     let (pairs, rest) = words.as_chunks::<2>();

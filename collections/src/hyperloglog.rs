@@ -92,7 +92,7 @@ fn estimate(all: &HyperLogLog) -> u64 {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "a whole number, at least 0"
+        reason = "the estimate is a non-negative integer"
     )]
     return estimate as u64;
 }

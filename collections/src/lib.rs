@@ -1,7 +1,7 @@
 //! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
 //! A single-key command runs on the client's node if it only reads, and on the key's primary if it may write.
-//! It reads and modifies a write set ([`Draft`]) and returns a reply. Its changes become one row, an element
+//! It reads and modifies a write set ([`KeyWriteSet`]) and returns a reply. Its changes become one row, an element
 //! patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it
 //! must depend only on its write set and its arguments.
 //!
@@ -42,7 +42,7 @@ pub use named::places;
 pub use replace::replacement;
 pub use sort::{Lookup, Sorted, Sorting};
 
-/// A command's handler. `words` are the arguments after the key.
+/// A command's handler. `args` are the arguments after the key.
 pub type Run = fn(&mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal>;
 
 /// A single-key command.
@@ -128,7 +128,7 @@ mod tests {
         names.sort_unstable();
         let twice: Vec<&str> =
             names.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-        assert_eq!(twice, ["georadius", "georadiusbymember"], "they may store");
+        assert_eq!(twice, ["georadius", "georadiusbymember"], "only these two have both a single-key and a multi-key form");
         assert!(find(b"HGetAll").is_some() && find_many(b"ZUnionStore").is_some() && find(b"get").is_none());
     }
 

@@ -1,4 +1,5 @@
-//! Limits on commands whose cost is a product of two inputs (`docs/limits.md`). Commands check them before they change anything.
+//! Limits on commands whose cost is a product of two inputs (`docs/limits.md`). Commands check them before
+//! they change anything.
 
 use std::collections::BTreeSet;
 

@@ -6,7 +6,7 @@ use gyre_storage::Kind;
 
 use crate::{Answer, Draft, Refusal};
 
-/// The handler of a multi-key command. `sources` are the keys that it reads, and `words` all of its
+/// The handler of a multi-key command. `sources` are the keys that it reads, and `args` all of its
 /// arguments.
 pub type RunMany = fn(sources: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal>;
 

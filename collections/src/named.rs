@@ -45,7 +45,7 @@ const NAMED: &[(&str, Kind, Names)] = &[
 /// Options of `ZADD` and `GEOADD`.
 const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
-/// The element IDs that the command `name` accesses with the arguments `words`, or a superset of them. `None`
+/// The element IDs that the command `name` accesses with the arguments `args`, or a superset of them. `None`
 /// if the command may access unnamed elements.
 pub fn places(name: &[u8], words: &[&[u8]]) -> Option<Vec<Place>> {
     let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());

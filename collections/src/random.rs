@@ -68,7 +68,7 @@ pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Elemen
     ranks.into_iter().filter_map(|rank| key.iter(kind, rank).next().cloned()).collect()
 }
 
-/// Samples `times` elements with replacement. Returns none if the collection is empty.
+/// Samples `draws` elements with replacement. Returns none if the collection is empty.
 fn repeated(
     key: &mut Draft,
     kind: Kind,

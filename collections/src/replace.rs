@@ -8,7 +8,7 @@ use crate::{Answer, Command, Draft, End, Refusal, Stored, stream};
 
 pub(crate) const COMMANDS: &[Command] = &[Command { name: "gyre.replace", run: replace }];
 
-/// Builds the arguments of `gyre.replace` that set a key to `stored` with `expiry`. With `is_new`, the key
+/// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With `only_if_absent`, the key
 /// must not exist yet.
 pub fn replacement(is_new: bool, expiry: Option<UnixMillis>, stored: Stored) -> Vec<Vec<u8>> {
     let condition = if is_new { "nx" } else { "" };

@@ -148,7 +148,7 @@ mod tests {
         Keys::default().check(lines);
     }
 
-    /// Runs one `SSCAN` call, adds the members to `told`, and returns the next cursor.
+    /// Runs one `SSCAN` call, adds the members to `returned`, and returns the next cursor.
     fn next(set: &mut Draft, cursor: &str, count: usize, told: &mut BTreeSet<Vec<u8>>) -> String {
         let answer = run(set, &format!("sscan {cursor} count {count}"));
         let Ok(Answer::Array(parts)) = answer else { panic!("{answer:?}") };

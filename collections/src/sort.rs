@@ -1,10 +1,10 @@
 //! `SORT` and `SORT_RO`. They can read other keys, which this crate cannot do, so they run in steps:
 //!
-//! 1. [`Sorting::parse`] parses the arguments.
-//! 2. [`Sorting::lookups`] lists the values to sort by (`BY`). The caller reads them.
-//! 3. [`Sorting::run`] sorts, and determines the values to return (`GET`) for the elements within `LIMIT`.
+//! 1. [`SortOptions::parse`] parses the arguments.
+//! 2. [`SortOptions::lookups`] lists the values to sort by (`BY`). The caller reads them.
+//! 3. [`SortOptions::run`] sorts, and determines the values to return (`GET`) for the elements within `LIMIT`.
 //!    The caller reads them.
-//! 4. [`Sorted::values`] builds the reply, or the list to store ([`Sorting::store`]).
+//! 4. [`SortResult::values`] builds the reply, or the list to store ([`SortOptions::store`]).
 
 use std::cmp::Ordering;
 
@@ -119,7 +119,7 @@ impl Sorting {
         }
     }
 
-    /// The memory that [`Sorting::lookups`] allocates, in bytes, excluding the values that are looked up.
+    /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
     pub fn lookups_bytes(&self, source: &Draft) -> usize {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -130,7 +130,7 @@ impl Sorting {
         }
     }
 
-    /// Sorts `source`. `weights` are the values of [`Sorting::lookups`], in the same order.
+    /// Sorts `source`. `weights` are the values of [`SortOptions::lookups`], in the same order.
     pub fn run(&self, source: &Draft, weights: &[Option<Vec<u8>>]) -> Result<Sorted, Refusal> {
         let kind = kind(source)?;
         let length = source.len(kind);
@@ -193,7 +193,7 @@ impl Sorting {
 }
 
 impl Sorted {
-    /// The memory that `GET` options add to [`Sorted::lookups`] and [`Sorted::values`], in bytes, excluding
+    /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes, excluding
     /// the values that are looked up.
     pub fn get_bytes(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
@@ -218,7 +218,7 @@ impl Sorted {
         self.elements.iter().flat_map(|element| patterns(element)).collect()
     }
 
-    /// The values to return or store. `looked_up` are the values of [`Sorted::lookups`], in the same order.
+    /// The values to return or store. `looked_up` are the values of [`SortResult::lookups`], in the same order.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
             return self.elements.into_iter().map(Some).collect();
@@ -235,7 +235,7 @@ impl Sorted {
         values
     }
 
-    /// [`Sorted::values`] as a reply.
+    /// [`SortResult::values`] as a reply.
     pub fn answer(self, looked_up: Vec<Option<Vec<u8>>>) -> Answer {
         let values = self.values(looked_up).into_iter();
         Answer::Array(values.map(|value| value.map_or(Answer::Nil, Answer::Bytes)).collect())

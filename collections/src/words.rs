@@ -9,7 +9,7 @@ use rustc_apfloat::{Float, Round};
 
 use crate::Refusal;
 
-/// Whether `word` equals `name`, ignoring case.
+/// Whether `arg` equals `name`, ignoring case.
 pub(crate) fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
@@ -25,7 +25,7 @@ pub(crate) fn negatable(word: &[u8]) -> Result<i64, Refusal> {
     integer(word).and_then(|number| if number == i64::MIN { Err(Refusal::text(text)) } else { Ok(number) })
 }
 
-/// Parses an integer of at least `least`. Any other input fails with the message `text`.
+/// Parses an integer of at least `min`. Any other input fails with `message`.
 pub(crate) fn at_least(least: i64, word: &[u8], text: &'static str) -> Result<usize, Refusal> {
     let number = parse_integer(word).filter(|number| *number >= least);
     number.and_then(|number| usize::try_from(number).ok()).ok_or(Refusal::text(text))

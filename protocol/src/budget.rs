@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A [`Reservation`] holds this many bytes without drawing on its budget. Small requests therefore never fail because
-/// large ones have exhausted the budget, and never touch its shared counter.
+/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore
+/// never fail because large ones have exhausted the budget, and never touch its shared counter.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// A number of bytes that [reservations](Reservation) on any thread share.
@@ -31,7 +31,7 @@ impl MemoryBudget {
         self.bytes_max
     }
 
-    /// The bytes that reservations currently draw on the budget.
+    /// The bytes that currently count against the budget.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }

@@ -43,7 +43,7 @@ pub enum ProtocolError {
     #[error("ERR Protocol error: too big request")]
     RequestTooBig,
     /// The input is HTTP, possibly a cross-protocol attack from a web page. It gets no reply.
-    #[error("this is no HTTP port")]
+    #[error("received an HTTP request on a RESP port")]
     Http,
 }
 

@@ -11,7 +11,7 @@ pub fn is_http_word(name: &[u8]) -> bool {
 }
 
 /// Whether the inline command `args` is part of an HTTP request: it starts with a name matched by
-/// [`is_http_word`], or is a request line with any method (RFC 9112, section 3).
+/// [`is_http_keyword`], or is a request line with any method (RFC 9112, section 3).
 ///
 /// Redis executes such a request line if its method is a command name, which a web page can arrange.
 pub(crate) fn is_http_line(args: Args<'_>) -> bool {

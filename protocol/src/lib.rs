@@ -1,7 +1,7 @@
 //! RESP2 and RESP3 for Gyre: request parsing and reply encoding.
 //!
-//! The crate consists of pure functions and small state machines. It uses no sockets, clocks or runtime, and
-//! knows nothing of nodes or disks.
+//! The crate consists of pure functions and small state machines. It uses no sockets, clocks, disks or async
+//! runtime.
 
 mod budget;
 pub mod double;

@@ -13,11 +13,11 @@ thread_local! {
 }
 
 // SAFETY: every call goes to the system's allocator unchanged; counting touches a thread-local without a destructor.
-#[expect(unsafe_code, reason = "an allocator cannot be written without")]
+#[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         BYTES.set(BYTES.get() + layout.size());
-        // SAFETY: the caller keeps the contract of `alloc`.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
@@ -54,7 +54,7 @@ fn pipelined_requests_are_parsed_without_allocation() {
     let stream =
         format!("{set}*2\r\n$3\r\nget\r\n$1\r\nk\r\nPING\r\nSET k 'v v'\r\n").repeat(64).into_bytes();
     let mut parser = Parser::new();
-    assert_eq!(drain(&mut parser, &stream), 256, "the first round sizes the parser's own buffers");
+    assert_eq!(drain(&mut parser, &stream), 256, "the first pass allocates the parser's buffers");
     let bytes = allocated(|| assert_eq!(drain(&mut parser, &stream), 256));
     assert_eq!(bytes, 0);
 }
@@ -98,7 +98,7 @@ fn memory_of_a_request_with_very_many_arguments_is_given_back() {
     let mut parser = Parser::new();
     let bytes =
         allocated(|| assert!(matches!(parser.parse(&many, &Limits::DEFAULT), Ok(Parsed::Request { .. }))));
-    assert!(bytes < 4 * many.len(), "{bytes} bytes in all for a request of {}", many.len());
+    assert!(bytes < 4 * many.len(), "{bytes} bytes allocated for a request of {} bytes", many.len());
     assert!(parser.parse(b"PING\r\n", &Limits::DEFAULT).is_ok());
-    assert!(parser.memory_bytes() < 64 << 10, "{} bytes kept", parser.memory_bytes());
+    assert!(parser.memory_bytes() < 64 << 10, "{} bytes retained", parser.memory_bytes());
 }

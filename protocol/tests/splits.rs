@@ -32,11 +32,11 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
                     buffer.drain(..consumed);
                 }
                 Ok(Parsed::Empty { consumed }) => {
-                    assert!(consumed > 0, "an empty request takes bytes");
+                    assert!(consumed > 0, "an empty request must consume bytes");
                     buffer.drain(..consumed);
                 }
                 Ok(Parsed::Incomplete { wanted }) => {
-                    assert!(wanted > 0, "something is missing");
+                    assert!(wanted > 0, "an incomplete request must lack at least one byte");
                     break;
                 }
                 Err(error) => {

@@ -6,18 +6,18 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    #[error("it ends too early")]
+    #[error("the data is truncated")]
     Truncated,
     /// The input is corrupt, as described by the message.
-    #[error("it is damaged: {0}")]
+    #[error("the data is corrupt: {0}")]
     Malformed(&'static str),
-    #[error("it is damaged: the checksum does not match")]
+    #[error("the data is corrupt: the checksum does not match")]
     Checksum,
     /// An unknown type code, written by a newer version or another program.
-    #[error("it has a part of type {0}, which is not known here")]
+    #[error("unknown RDB type code {0}")]
     UnknownType(u8),
     /// The input is not an RDB file.
-    #[error("it is no dump file of Redis")]
+    #[error("not a Redis RDB file")]
     NoDump,
     /// A value needs more memory than the caller allows.
     #[error("a value needs more than {bytes_max} bytes of memory")]

@@ -43,7 +43,7 @@ pub struct Entry {
     pub expiry_ms: Option<u64>,
 }
 
-/// A streaming RDB reader that iterates over [`Item`]s. Iteration ends after an error.
+/// A streaming RDB reader that iterates over [`FileItem`]s. Iteration ends after an error.
 pub struct File<R> {
     source: Source<R>,
     version: u32,
@@ -57,7 +57,7 @@ impl<R: Read> File<R> {
     /// `value_bytes_max` of memory.
     ///
     /// # Errors
-    /// [`Error::NoDump`] if `input` is not an RDB file.
+    /// [`Error::NotRdb`] if `input` is not an RDB file.
     pub fn open(input: R, value_bytes_max: u64) -> Result<File<R>, Error> {
         let mut source = Source::new(input, value_bytes_max);
         source.begin_sum();
@@ -160,7 +160,7 @@ impl<W: Write> Writer<W> {
         self.put(&bytes)
     }
 
-    /// Adds a key from its `DUMP` payload, `dumped`. Grouping keys by database makes the file smaller.
+    /// Adds a key from its `DUMP` payload, `dump_payload`. Grouping keys by database makes the file smaller.
     ///
     /// # Errors
     /// [`Error::Checksum`] if the payload is corrupt. Nothing is written in that case.

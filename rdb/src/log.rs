@@ -4,7 +4,7 @@ use std::io::{BufRead, Read};
 
 use crate::Error;
 
-const DAMAGED: Error = Error::Malformed("no command stands where one should");
+const DAMAGED: Error = Error::Malformed("expected a RESP command");
 
 /// Maximum size of a count or length line.
 const LINE_BYTES_MAX: u64 = 64;
@@ -43,7 +43,7 @@ impl<R: BufRead> Commands<R> {
         }
     }
 
-    /// Reads a line that consists of `mark` and a number.
+    /// Reads a line that consists of `prefix` and a number.
     fn number(&mut self, mark: u8) -> Result<u64, Error> {
         let line = self.line(LINE_BYTES_MAX)?;
         let digits = line.strip_prefix(&[mark]).and_then(|digits| std::str::from_utf8(digits).ok());

@@ -6,7 +6,7 @@
 
 use crate::Error;
 
-const DAMAGED: Error = Error::Malformed("a compressed string");
+const DAMAGED: Error = Error::Malformed("invalid LZF-compressed string");
 
 /// Decompresses `input`, which must yield exactly `length` bytes. Memory is allocated only as the output
 /// grows.
@@ -32,7 +32,7 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     if out.len() as u64 == length { Ok(out) } else { Err(DAMAGED) }
 }
 
-/// Copies `count` bytes from `back` bytes before the end of `out`. The source may overlap the appended bytes.
+/// Copies `count` bytes from `distance` bytes before the end of `out`. The source may overlap the appended bytes.
 fn repeat(out: &mut Vec<u8>, back: usize, mut count: usize) -> Result<(), Error> {
     let start = out.len().checked_sub(back).ok_or(DAMAGED)?;
     while count > 0 {

@@ -3,7 +3,7 @@
 
 use crate::Error;
 
-const DAMAGED: Error = Error::Malformed("a packed collection");
+const DAMAGED: Error = Error::Malformed("invalid listpack, ziplist, zipmap or intset");
 
 /// An element of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,7 +39,7 @@ impl Packed<'_> {
 /// Parses a score. NaN is rejected.
 pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
-    number.filter(|number| !number.is_nan()).ok_or(Error::Malformed("a score that is no number"))
+    number.filter(|number| !number.is_nan()).ok_or(Error::Malformed("a sorted set score is not a number"))
 }
 
 /// The encoding of a packed collection.

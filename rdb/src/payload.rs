@@ -27,7 +27,7 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     let (code, mut content) = content.split_first().ok_or(Error::Truncated)?;
     let dialect = if version >= VALKEY_VERSION_MIN { Dialect::Valkey } else { Dialect::Redis };
     let value = value::read(&mut Source::new(&mut content, bytes_max), *code, dialect)??;
-    if content.is_empty() { Ok(value) } else { Err(Error::Malformed("something follows the value")) }
+    if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
 /// Verifies a payload's checksum. Returns its type byte and value as one slice, and its version.

@@ -41,7 +41,7 @@ impl<R: Read> Source<R> {
         self.sum = Some(CHECKSUM.digest());
     }
 
-    /// The checksum of the bytes read since [`Source::begin_sum`].
+    /// The checksum of the bytes read since [`Source::start_checksum`].
     pub(crate) fn end_sum(&mut self) -> u64 {
         self.sum.take().map_or(0, |sum| sum.finalize())
     }
@@ -104,7 +104,7 @@ impl<R: Read> Source<R> {
             1 => Length::Plain(low << 8 | u64::from(self.byte()?)),
             2 if first == 0x80 => Length::Plain(u32::from_be_bytes(self.array()?).into()),
             2 if first == 0x81 => Length::Plain(u64::from_be_bytes(self.array()?)),
-            2 => return Err(Error::Malformed("there is no such length")),
+            2 => return Err(Error::Malformed("invalid length encoding")),
             _ => Length::Special(first & 0x3f),
         })
     }
@@ -113,7 +113,7 @@ impl<R: Read> Source<R> {
     pub(crate) fn length(&mut self) -> Result<u64, Error> {
         match self.any_length()? {
             Length::Plain(length) => Ok(length),
-            Length::Special(_) => Err(Error::Malformed("a string stands where a length should")),
+            Length::Special(_) => Err(Error::Malformed("expected a length, found a string encoding")),
         }
     }
 
@@ -129,7 +129,7 @@ impl<R: Read> Source<R> {
                 self.spend(length)?;
                 return lzf::decompress(&compressed, length);
             }
-            Length::Special(_) => return Err(Error::Malformed("there is no such way to write a string")),
+            Length::Special(_) => return Err(Error::Malformed("invalid string encoding")),
         };
         self.spend(0)?;
         Ok(number.to_string().into_bytes())

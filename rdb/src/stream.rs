@@ -80,7 +80,7 @@ pub struct Consumer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pending {
     pub id: u128,
-    /// The owning consumer, as an index into [`Group::consumers`].
+    /// The owning consumer, as an index into [`ConsumerGroup::consumers`].
     pub consumer: usize,
     /// The time of the last delivery, as a Unix time in milliseconds.
     pub delivered_ms: u64,
@@ -107,7 +107,7 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
     let mut stream = Stream::default();
     for _ in 0..source.length()? {
         let master = <[u8; 16]>::try_from(source.string()?);
-        let master = master.map_err(|_| Error::Malformed("the ID of an entry"))?;
+        let master = master.map_err(|_| Error::Malformed("invalid stream entry ID"))?;
         let listpack = source.string()?;
         read_entries(source, u128::from_be_bytes(master), &listpack, &mut stream.entries)?;
     }
@@ -215,7 +215,7 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
             let id = u128::from_be_bytes(source.array()?);
             let known = pending.binary_search_by_key(&id, |pending| pending.id).ok();
             let known = known.and_then(|at| pending.get_mut(at));
-            let known = known.ok_or(Error::Malformed("a consumer has what its group has not"))?;
+            let known = known.ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
             known.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
         }
     }
@@ -234,7 +234,7 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
         }
     }
     if pending.iter().any(|pending| pending.consumer == usize::MAX) {
-        return Err(Error::Malformed("a group has delivered something to nobody"));
+        return Err(Error::Malformed("a group's pending entry has no consumer"));
     }
     Ok(Group { name, last_id, read: Some(read).filter(|read| *read != u64::MAX), consumers, pending })
 }

@@ -204,12 +204,12 @@ fn what_has_no_counterpart_is_named_and_passed_over() {
     file.extend_from_slice(b"\xff\0\0\0\0\0\0\0\0");
     let values = File::open(&file[..], MEMORY).unwrap().map(|item| match item.unwrap() {
         Item::Entry(entry) => entry.value.map_err(|what| what.to_string()),
-        Item::Library(_) => panic!("no library"),
+        Item::Library(_) => panic!("unexpected library"),
     });
     let hash = Value::Hash(vec![(b"f".to_vec(), b"v".to_vec())]);
     let expected = [
         Err("a value of the module ReJSON-RL".into()),
-        Err("a hash of which fields expire".into()),
+        Err("a hash with per-field expiry".into()),
         Ok(hash),
     ];
     assert!(values.eq(expected));

@@ -7,7 +7,7 @@ use crate::source::Source;
 use crate::stream::{self, Version};
 use crate::{Error, Unsupported, Value};
 
-const DAMAGED: Error = Error::Malformed("a collection");
+const DAMAGED: Error = Error::Malformed("invalid quicklist node");
 
 /// The server that wrote the input. Redis and Valkey use the same type codes for different newer types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ fn text_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
 
 fn binary_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     let number = f64::from_le_bytes(source.array()?);
-    if number.is_nan() { Err(Error::Malformed("a score that is no number")) } else { Ok(number) }
+    if number.is_nan() { Err(Error::Malformed("a sorted set score is not a number")) } else { Ok(number) }
 }
 
 fn elements<R: Read>(source: &mut Source<R>, form: Form) -> Result<Vec<Vec<u8>>, Error> {
@@ -95,7 +95,7 @@ fn flat(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     parts.into_iter().flatten().collect()
 }
 
-/// Reads a packed collection as pairs, converting the second element of each with `make`.
+/// Reads a packed collection as pairs, converting the second element of each with `convert`.
 fn pairs<R: Read, T>(
     source: &mut Source<R>,
     form: Form,
@@ -140,7 +140,7 @@ fn expiring<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<ExpiringFie
 
 fn without_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
     if fields.iter().any(|(.., expires)| *expires) {
-        return Err(Unsupported("a hash of which fields expire".into()));
+        return Err(Unsupported("a hash with per-field expiry".into()));
     }
     Ok(Value::Hash(fields.into_iter().map(|(field, value, _)| (field, value)).collect()))
 }
@@ -164,7 +164,7 @@ pub(crate) fn module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
                 source.begin_value();
                 source.string()?;
             }
-            _ => return Err(Error::Malformed("what a module has written")),
+            _ => return Err(Error::Malformed("invalid module data")),
         }
     }
 }

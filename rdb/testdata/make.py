@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes a dump file with all types of keys by a redis-server: make.py SERVER FILE. `rdb/src/tests.rs` knows what is in it."""
+"""Generates an RDB file with keys of every type: make.py REDIS_SERVER FILE. `rdb/src/tests.rs` checks its contents."""
 
 import pathlib
 import socket
@@ -14,7 +14,7 @@ LIBRARY = "#!lua name=library\nredis.register_function('answer', function() retu
 
 
 def fill(client):
-    """Collections of more than eight elements are not packed."""
+    """Writes the test keys. Hashes and sorted sets with more than eight elements use the non-compact encodings."""
     for kind in ("hash", "zset"):
         client.config_set(f"{kind}-max-ziplist-entries", 8)
     client.set("string", "text")
@@ -23,8 +23,8 @@ def fill(client):
     client.set("repeats", b"abc" * 1000 + bytes(range(256)))
     for number in (7, -200, 70000, 5000000000):
         client.set(f"number:{number}", number)
-    words = ["a", 0, 127, -1, 4095, -4096, 30000, -8000000, 2000000000, 5000000000, "x" * 63, "x" * 64, "x" * 300]
-    client.rpush("list:short", *words)
+    elements = ["a", 0, 127, -1, 4095, -4096, 30000, -8000000, 2000000000, 5000000000, "x" * 63, "x" * 64, "x" * 300]
+    client.rpush("list:short", *elements)
     client.rpush("list:long", *(f"element:{i}" for i in range(2000)), "y" * 20000)
     client.sadd("set:short", "a", "b", 1)
     client.sadd("set:long", *(f"member:{i}" for i in range(600)))

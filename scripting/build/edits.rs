@@ -4,7 +4,7 @@
 pub(crate) struct Edit {
     pub(crate) file: &'static str,
     pub(crate) find: &'static str,
-    /// `$0` stands for `find`.
+    /// `$0` expands to `find`.
     pub(crate) replacement: &'static str,
     pub(crate) matches: usize,
 }
@@ -34,7 +34,7 @@ pub(crate) const EDITS: &[Edit] = &[
          luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
     edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
     // An index of -10000 or less names the registry or an upvalue, and mlua reads arguments and results by negative
-    // index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua gets some slots above that.
+    // index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua has extra slots above that.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");

@@ -1,5 +1,6 @@
-//! What a script costs around its commands: `cargo run --release -p gyre-scripting --example timing`.
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "an example")]
+//! Measures the overhead of running scripts, excluding the commands that they call. Run it with `cargo run
+//! --release -p gyre-scripting --example timing`.
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "example code may panic and print")]
 
 use std::time::Instant;
 
@@ -11,13 +12,13 @@ const RUNS: u32 = 200_000;
 fn main() {
     let began = Instant::now();
     let mut interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
-    println!("{:>8.1} us  a new interpreter", began.elapsed().as_secs_f64() * 1e6);
+    println!("{:>8.1} us  creating an interpreter", began.elapsed().as_secs_f64() * 1e6);
     for (name, text) in [
-        ("nothing", "return 1"),
+        ("no commands", "return 1"),
         ("one command", "return redis.call('incr', KEYS[1])"),
         ("ten commands", "for i = 1, 10 do redis.call('incr', KEYS[1]) end return 1"),
         (
-            "a limiter",
+            "a rate limiter",
             "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], ARGV[1]) end return n",
         ),
         ("a hundred numbers", "local t = {} for i = 1, 100 do t[i] = i end return t"),

@@ -32,7 +32,7 @@ void gyre_pause(void) {
     gyre_counters.instructions = gyre_counters.work = PTRDIFF_MAX;
 }
 
-/* Runs when the instruction counter has expired. In a stopped script it stays expired, so pcall gains nothing. */
+/* Runs when the instruction counter has expired. In a stopped script it stays expired, so pcall cannot escape. */
 void gyre_tick(lua_State *L) {
   if (!gyre_counters.is_stopped)
     gyre_pause();
@@ -45,7 +45,7 @@ void gyre_stop(lua_State *L) {
   luaD_throw(L, LUA_ERRMEM);
 }
 
-/* Asks for a higher heap limit after an allocation of `bytes` has failed. Returns whether to retry it. */
+/* Requests a higher heap limit after an allocation of `bytes` has failed. Returns whether to retry it. */
 int gyre_grow_heap(size_t bytes) {
   return gyre_counters.meter && gyre_counters.grow_heap(gyre_counters.meter, bytes);
 }
@@ -86,7 +86,7 @@ void gyre_unpack_range(lua_State *L, int *first, int *last) {
   *last = (int)to;
 }
 
-/* freeze(table): makes the table read-only for good, and returns it. Scripts cannot reach this function. */
+/* freeze(table): makes the table permanently read-only, and returns it. Scripts cannot reach this function. */
 int gyre_freeze(lua_State *L) {
   luaL_checktype(L, 1, LUA_TTABLE);
   lua_settop(L, 1);

@@ -1,4 +1,4 @@
-/* What the edits of build/edits.rs call. src/meter.rs is the other side of the counters. */
+/* Macros and functions that the patches in build/edits.rs use. The counters are shared with src/meter.rs. */
 
 #ifndef gyre_h
 #define gyre_h
@@ -10,13 +10,13 @@
 #define lua_assert(condition) assert(condition)
 #endif
 
-/* The arguments or results of one C function. */
+/* Maximum number of arguments or results of one C function. */
 #define GYRE_VALUES_MAX 8500
 /* A longer function name is "?" in error messages, and a longer __mode is ignored. */
 #define GYRE_NAME_BYTES_MAX 256
-/* The collector works off an allocation above this size at once. */
+/* Above this allocation debt, the garbage collector pays off all of it in one step. */
 #define GYRE_LARGE_DEBT_BYTES 65536
-/* Only tables of scripts have more than 2^12 hash slots: the registry and the cache of compiled scripts do not. */
+/* Only a script's own tables exceed 2^12 hash slots. The registry and the cache of compiled scripts never do. */
 #define GYRE_HOST_TABLE_BITS_MAX 12
 
 /*

@@ -1,4 +1,4 @@
-//! The library `bit`: operations on numbers of 32 bits.
+//! The `bit` library: bitwise operations on 32-bit integers, as in Lua BitOp.
 
 use mlua::{Lua, Table, Value};
 
@@ -23,7 +23,8 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// The lowest 32 bits of a number, which is rounded. Adding this one moves them to the end of its fraction.
+/// The lowest 32 bits of an argument, rounded to an integer. Adding 2^52 + 2^51 moves those bits to the low
+/// end of the mantissa.
 fn bits(given: &Arguments<'_>, position: usize) -> Result<u32, Failure> {
     const SHIFTER: f64 = 6_755_399_441_055_744.0;
     let bits = (given.number(position)? + SHIFTER).to_bits();

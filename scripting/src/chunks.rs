@@ -1,18 +1,22 @@
-//! Which scripts an interpreter has compiled, by the SHA-1 of their text.
+//! An LRU cache of the scripts that an interpreter has compiled (*chunks*, in Lua's terms), keyed by the
+//! SHA-1 of their source.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 
 use crate::source::Sha;
 
-/// How many scripts are kept, and the bytes of their texts altogether. Compiled they take up to ten times as much.
+/// Maximum number of cached scripts, and the maximum total size of their sources. Compiled code takes up to
+/// ten times as much.
 const CHUNKS_MAX: usize = 1000;
 const TEXTS_BYTES_MAX: usize = 4 << 20;
 
-/// The digest of a text, and whether it was compiled as a library. The same text is another chunk as a script.
+/// The SHA-1 of the source, and whether it was compiled as a library. The same source gives a different chunk
+/// when compiled as a script.
 pub(crate) type Key = (Sha, bool);
 
-/// Where the compiled scripts are in a table of Lua's. The one that was used least recently goes first.
+/// Maps scripts to the indexes of their compiled functions in a Lua table. Evicts the least recently used
+/// script first.
 #[derive(Default)]
 pub(crate) struct Chunks {
     by_sha: RefCell<HashMap<Key, Chunk>>,
@@ -23,12 +27,12 @@ pub(crate) struct Chunks {
 struct Chunk {
     place: u64,
     text_bytes: usize,
-    /// When it was used last, in uses.
+    /// The time of the last use, on a logical clock that counts cache accesses.
     used: u64,
 }
 
 impl Chunks {
-    /// The place of a script.
+    /// The table index of a cached script. Marks the script as recently used.
     pub(crate) fn get(&self, sha: Key) -> Option<u64> {
         let mut by_sha = self.by_sha.borrow_mut();
         let chunk = by_sha.get_mut(&sha)?;
@@ -36,7 +40,8 @@ impl Chunks {
         Some(chunk.place)
     }
 
-    /// Gives a script a place, and tells the places that are free now. `None` if its text is too long to be kept.
+    /// Adds a script. Returns its table index and the indexes of the evicted scripts, or `None` if its source
+    /// is too large to cache.
     pub(crate) fn insert(&self, sha: Key, text_bytes: usize) -> Option<(u64, Vec<u64>)> {
         if text_bytes > TEXTS_BYTES_MAX / 4 {
             return None;
@@ -56,7 +61,7 @@ impl Chunks {
         Some((place, freed))
     }
 
-    /// Forgets all scripts.
+    /// Removes all scripts.
     pub(crate) fn clear(&self) {
         self.by_sha.take();
         self.text_bytes.set(0);

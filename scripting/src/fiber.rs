@@ -1,4 +1,5 @@
-//! What happens on an interpreter's own stack: Lua starts, runs one script after the other, and ends.
+//! The code that runs on an interpreter's own stack (its *fiber*). It starts Lua, and runs one script at a
+//! time until it is shut down.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,24 +26,24 @@ const IDLE_BYTES_MAX: usize = 4 << 20;
 const LASTING_BYTES_MAX: usize = 3 << 20;
 /// The heap that is reserved for a script before it starts, in addition to what the interpreter holds.
 const INITIAL_BYTES: usize = 128 << 10;
-/// The total size of the names and descriptions of a library's functions, which the server keeps.
+/// Maximum total size of the names and descriptions of a library's functions, which the server stores.
 const FUNCTIONS_BYTES_MAX: usize = 4 << 20;
 
-/// The names of chunks, as errors tell them.
+/// The chunk names that appear in error messages.
 pub(crate) const SCRIPT: &str = "@user_script";
 pub(crate) const FUNCTION: &str = "@user_function";
 
-/// What goes to the interpreter's stack.
+/// A message from the caller to the fiber.
 pub(crate) enum Given {
     Call(Box<Call>),
     GoOn,
     Reply(Reply),
     Stop(String),
-    /// Ends the script, if there is one, and then the interpreter.
+    /// Stops the running script, if any, and shuts the interpreter down.
     End,
 }
 
-/// What comes from there.
+/// A message from the fiber to the caller.
 pub(crate) enum Taken {
     /// Lua has started.
     Ready,
@@ -52,13 +53,13 @@ pub(crate) enum Taken {
 }
 
 impl Taken {
-    /// For an interpreter that is no more.
+    /// The result of resuming a fiber that has already exited.
     pub(crate) fn broken() -> Self {
-        Self::Done(Box::new(Finished::error("ERR the interpreter has failed".to_string())))
+        Self::Done(Box::new(Finished::error("ERR the Lua interpreter has failed".to_string())))
     }
 }
 
-/// What is left of a script.
+/// The outcome of one script execution.
 pub(crate) struct Finished {
     pub(crate) result: Result<Reply, String>,
     pub(crate) functions: Vec<Function>,
@@ -72,7 +73,8 @@ impl Finished {
     }
 }
 
-/// Runs scripts until it is told to end. Panics stop here, and end the interpreter.
+/// The fiber's entry point. Runs scripts until it is shut down. A panic is caught here, and ends the
+/// interpreter.
 pub(crate) fn live(yielder: &Yielder<Given, Taken>, version: &str, budget: &Arc<MemoryBudget>) {
     let served = catch_unwind(AssertUnwindSafe(|| serve(yielder, version, budget)));
     if let Ok(Err(error)) = served {
@@ -98,13 +100,13 @@ fn serve(yielder: &Yielder<Given, Taken>, version: &str, budget: &Arc<MemoryBudg
     })
 }
 
-/// Why a script has no reply.
+/// Why a script failed to produce a reply.
 enum Trouble {
     /// The text of the error reply.
     Told(String),
-    /// What the script has raised.
+    /// The error value that the script raised.
     Raised(Value),
-    /// Lua failed around the script.
+    /// A Lua API call failed outside of the script's own code.
     Lua(mlua::Error),
 }
 
@@ -120,12 +122,12 @@ impl From<Failure> for Trouble {
     }
 }
 
-/// Lua with the sandbox in it.
+/// A Lua state with the sandbox installed.
 struct Machine<'a> {
     lua: &'a Lua,
     run: &'a Run<'a>,
     chunks: Chunks,
-    /// The compiled scripts, in the places that `chunks` gives them.
+    /// The compiled scripts, at the indexes that `chunks` assigns.
     compiled: Table,
     run_script: LuaFunction,
     load_library: LuaFunction,
@@ -143,7 +145,7 @@ impl<'a> Machine<'a> {
         };
         own("strings", include_str!("lua/strings.lua"))?.call::<()>(host)?;
         let sandbox: Table = own("sandbox", include_str!("lua/sandbox.lua"))?.call(host)?;
-        // What is compiled from here on has this for its globals.
+        // All code compiled from now on uses the sandbox's globals.
         lua.set_globals(sandbox.raw_get("globals")?)?;
         Ok(Self {
             lua,
@@ -172,13 +174,14 @@ impl<'a> Machine<'a> {
             Trouble::Raised(problem) => Self::told(&problem, &name()),
             Trouble::Lua(error) => format!("ERR Error running script {}, {}", name(), short(&error)),
         });
-        // Before the meter ends, so that freeing a large heap pauses, and its memory stays reserved until then.
+        // Collect garbage while the meter still runs, so that freeing a large heap can pause, and the heap
+        // stays reserved until it is freed.
         let is_usable = self.tidy() && !self.run.meter.is_out_of_memory();
         let result = self.run.meter.end().map_or(result, Err);
         Finished { result, functions, logs: self.run.take_logs(), is_usable }
     }
 
-    /// Compiles and runs. `lease` pays for the result.
+    /// Compiles and runs `call`. The result's memory is charged to `reservation`.
     fn execute(
         &self,
         call: &Call,
@@ -187,7 +190,8 @@ impl<'a> Machine<'a> {
     ) -> Result<Reply, Trouble> {
         let meter = self.run.meter;
         if meter.try_reserve_heap(INITIAL_BYTES).is_err() {
-            // The budget is exhausted. Without what earlier scripts have left, a small script needs none of it.
+            // The budget is exhausted. Free the memory of earlier scripts, so that a small script can run
+            // without using the budget.
             self.chunks.clear();
             self.compiled.clear()?;
             self.collect()?;
@@ -220,7 +224,7 @@ impl<'a> Machine<'a> {
         Ok(self.run.names.reply(value, self.run.resp(), lease)?)
     }
 
-    /// The script or library, compiled now or before.
+    /// Returns the compiled script or library from the cache, or compiles it.
     fn compiled(&self, source: &Source, is_library: bool) -> Result<LuaFunction, Trouble> {
         let key = (source.sha(), is_library);
         if let Some(place) = self.chunks.get(key) {
@@ -255,7 +259,8 @@ impl<'a> Machine<'a> {
         Ok(table)
     }
 
-    /// The reply for an error that the script has raised: `problem` is what the sandbox has made of it.
+    /// Formats the error reply for an error that the script raised. `raised` is the value that the sandbox's
+    /// error handler returned.
     fn told(problem: &Value, name: &str) -> String {
         let Value::Table(problem) = problem else {
             let text = message_of(problem).unwrap_or_else(|| "execution failure".to_string());
@@ -264,7 +269,7 @@ impl<'a> Machine<'a> {
                 false => format!("ERR Error running script {name}, {text}"),
             };
         };
-        // Raw, because a metamethod would run the script's code outside of its limits.
+        // Use raw access, because a metamethod would run the script's code outside of its limits.
         let field = |field: &str| problem.raw_get::<Value>(field).ok().and_then(|value| message_of(&value));
         let text = field("err").unwrap_or_else(|| "ERR unknown error".to_string());
         match (field("source"), field("line")) {
@@ -274,7 +279,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Frees what the script has left, if that is much. Returns whether the interpreter is small enough to be kept.
+    /// Collects garbage if the heap is large. Returns whether the interpreter is small enough to reuse.
     fn tidy(&self) -> bool {
         self.lua.used_memory() <= IDLE_BYTES_MAX
             || self.collect().is_ok() && self.lua.used_memory() <= LASTING_BYTES_MAX
@@ -293,7 +298,7 @@ impl<'a> Machine<'a> {
     }
 }
 
-/// Compiles text, and nothing but text.
+/// Compiles Lua source code. Rejects bytecode.
 pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaFunction, String> {
     if code.len() > TEXT_BYTES_MAX {
         return Err("script too large".to_string());
@@ -316,7 +321,7 @@ fn registered_functions(registered: &Table) -> Result<Vec<Function>, Failure> {
         bytes += description.as_ref().map_or(0, |text| text.as_bytes().len());
         if bytes > FUNCTIONS_BYTES_MAX {
             return Err(Failure::new(format!(
-                "the names and descriptions of a library's functions may take {FUNCTIONS_BYTES_MAX} bytes; split the library"
+                "the names and descriptions of a library's functions exceed {FUNCTIONS_BYTES_MAX} bytes; split the library"
             )));
         }
         let flags: Table = function.raw_get("flags")?;

@@ -1,4 +1,4 @@
-//! What a script returns, as a reply.
+//! Converts a script's return value to a reply.
 
 use gyre_protocol::{Reply, Resp};
 use mlua::{Table, Value};
@@ -9,9 +9,11 @@ use crate::native::{Failure, MESSAGE_BYTES_MAX, lossy};
 use crate::number;
 use crate::to_lua::Names;
 
-/// How deep a reply may nest. Redis's limit is Lua's stack, and the reply at that place is the same.
+/// Maximum nesting depth of a reply. Redis is limited by Lua's stack instead, and returns the same error at
+/// its limit.
 const LEVELS_MAX: usize = 1000;
-/// What one reply may have altogether: a table may stand in itself many times.
+/// Maximum total number of items in a reply. A small table can expand to a huge reply by referencing itself
+/// or another table many times.
 const ITEMS_MAX: usize = 4 << 20;
 
 struct Builder<'a> {
@@ -24,8 +26,8 @@ struct Builder<'a> {
 }
 
 impl Names {
-    /// The reply for `value`, with RESP `resp` chosen by the script.
-    /// `lease` pays for its memory.
+    /// Converts `value` to a reply in the RESP version that the script has selected. The reply's memory is
+    /// charged to `reservation`.
     pub(crate) fn reply(&self, value: Value, resp: Resp, lease: &mut Lease) -> Result<Reply, Failure> {
         Builder { names: self, resp, levels: 0, items: 0, lease, work: Work::new() }.reply(value)
     }
@@ -118,7 +120,7 @@ impl Builder<'_> {
     fn one_line(&mut self, bytes: &[u8]) -> Result<String, Failure> {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(Failure::new(format!(
-                "a status reply or big number may have {MESSAGE_BYTES_MAX} bytes; return a string instead"
+                "a status reply or big number is limited to {MESSAGE_BYTES_MAX} bytes; return a string instead"
             )));
         }
         let line = lossy(bytes).replace(['\r', '\n'], " ");

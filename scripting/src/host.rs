@@ -1,4 +1,5 @@
-//! What the sandbox is built on: the libraries in Rust, and helpers that scripts never see.
+//! The host interface of the Lua sandbox: the libraries implemented in Rust, and helpers that scripts cannot
+//! access.
 
 use std::rc::Rc;
 
@@ -13,7 +14,7 @@ use crate::shebang::Flags;
 use crate::source::TEXT_BYTES_MAX;
 use crate::{bit, json, msgpack, pattern, redis, structs};
 
-/// Everything that the sandbox needs from here.
+/// Builds the `host` table that `lua/sandbox.lua` and `lua/strings.lua` receive.
 pub(crate) fn functions<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
@@ -31,7 +32,7 @@ pub(crate) fn functions<'scope, 'env>(
     host.raw_set("new_cjson", lua.create_function(|lua, ()| json::library(lua, &Rc::default()))?)?;
 
     host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock()))?)?;
-    host.raw_set("place", lua.create_function(|lua, ()| Ok(place(lua).unzip()))?)?;
+    host.raw_set("location", lua.create_function(|lua, ()| Ok(place(lua).unzip()))?)?;
     let is_flag = |_: &Lua, name: LuaString| Ok(Flags::named(&lossy(&name.as_bytes())).is_some());
     host.raw_set("is_flag", lua.create_function(is_flag)?)?;
     let compile = |lua: &Lua, code: LuaString| {
@@ -50,7 +51,7 @@ pub(crate) fn functions<'scope, 'env>(
     Ok(host)
 }
 
-/// `string.rep`. What does not fit is refused before it is tried.
+/// `string.rep`. Checks the result's size against the memory limit before allocating it.
 fn repeat(given: &Arguments<'_>) -> Result<LuaString, Failure> {
     let (text, count) = (given.text(1)?, usize::try_from(given.integer(2)?).unwrap_or(0));
     let text = text.as_bytes();

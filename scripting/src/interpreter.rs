@@ -1,4 +1,4 @@
-//! What the caller sees: an interpreter, a script that runs, and the steps between.
+//! The public API: interpreters, running scripts, and the messages that the caller exchanges with them.
 
 use std::fmt;
 use std::io;
@@ -12,21 +12,22 @@ use gyre_protocol::{MemoryBudget, Reply};
 use crate::fiber::{self, Finished, Given, Taken};
 use crate::source::Source;
 
-/// The stack of an interpreter. Lua nests 200 calls of functions in C at most, and the greediest of them (`string.gsub`)
-/// takes 9 KiB. Only what is touched is memory.
+/// Stack size of an interpreter. Lua nests at most 200 C calls, and the one with the largest frame
+/// (`string.gsub`) takes 9 KiB. Only the pages that are touched use memory.
 const STACK_BYTES: usize = 8 << 20;
 
-/// One call of a script.
+/// One invocation of a script.
 ///
-/// A script depends on nothing but this and the replies it gets, so it can be run again from the start.
+/// A script's behavior depends only on these fields and on the replies that it receives, so it can be retried
+/// from the start.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub code: Code,
     pub keys: Vec<Vec<u8>>,
     pub arguments: Vec<Vec<u8>>,
-    /// What `os.clock` begins with.
+    /// The initial value of `os.clock`, in milliseconds.
     pub now_ms: u64,
-    /// What `math.random` begins with.
+    /// The seed of `math.random`.
     pub seed: u64,
 }
 
@@ -37,17 +38,17 @@ impl Call {
     }
 }
 
-/// What is to run.
+/// The code to run.
 #[derive(Clone, Debug)]
 pub enum Code {
     /// A script.
     Script(Source),
     /// A script that is only compiled: the result is `OK`.
     Check(Source),
-    /// The code of a library, to learn [its functions](Ended::functions).
+    /// A library, which is loaded to list [its functions](ScriptOutput::functions).
     Library(Source),
-    /// A function of a library. The library's code runs before it every time, so that no variable of its outlives the
-    /// call.
+    /// A function of a library. The library's code runs again before each call, so no variable keeps its
+    /// value between calls.
     Function { library: Source, name: String },
 }
 
@@ -59,42 +60,45 @@ pub struct Function {
     pub flags: crate::shebang::Flags,
 }
 
-/// What a script goes on with.
+/// The input with which a script is resumed.
 #[derive(Debug)]
 pub enum Input {
-    /// At the start and after [`Step::Pause`].
+    /// Starts the script, or resumes it after [`ScriptStep::Pause`].
     GoOn,
-    /// After [`Step::Call`].
+    /// The reply to [`ScriptStep::Command`].
     Reply(Reply),
-    /// Ends the script with this error, whatever it does. The script runs no further instruction and calls no command.
-    /// The next step is [`Step::Done`], unless a large heap must be freed first: that takes more [`Step::Pause`]s.
+    /// Stops the script with this error, which it cannot catch. The script runs no further instruction and
+    /// calls no command. The next step is [`ScriptStep::Done`], unless a large heap must be freed first,
+    /// which takes more [`ScriptStep::Pause`] steps.
     Stop(String),
 }
 
-/// Where a script has stopped.
+/// Why a script has returned control to the caller.
 #[derive(Debug)]
 pub enum Step {
-    /// It calls a command, and waits for [`Input::Reply`].
+    /// The script calls this command, and waits for [`ScriptInput::Reply`].
     Call(Vec<Vec<u8>>),
-    /// It has run for about a millisecond.
+    /// The script has used up its time slice of about a millisecond.
     Pause,
     Done(Box<Ended>),
 }
 
-/// What is left of a call.
+/// The outcome of a finished script.
 #[derive(Debug)]
 pub struct Ended {
-    /// Ready for the next call; `None` if it should not be used again, as after a lack of memory.
+    /// The interpreter, ready for the next call. `None` if it must not be reused, for example after running
+    /// out of memory.
     pub interpreter: Option<Interpreter>,
-    /// What the script returns, or the error that ended it. Both begin with a code (`ERR …`) if they are errors.
+    /// The script's return value, or the error that ended it. An error of either kind begins with its code
+    /// (`ERR …`).
     pub result: Result<Reply, String>,
-    /// What a [library](Code::Library) has registered, by name.
+    /// The functions that a [library](ScriptCode::Library) has registered, sorted by name.
     pub functions: Vec<Function>,
-    /// What the script gave to `redis.log`, the first thousand lines.
+    /// The first thousand lines that the script passed to `redis.log`.
     pub logs: Vec<Log>,
 }
 
-/// A line for the log.
+/// A line that a script passed to `redis.log`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
     pub level: LogLevel,
@@ -109,37 +113,38 @@ pub enum LogLevel {
     Warning,
 }
 
-/// No interpreter could be made.
+/// An interpreter could not be created.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum StartError {
-    /// There is no memory for its stack.
+    /// Its stack could not be allocated.
     Stack(io::Error),
-    /// Lua did not start.
+    /// The Lua state could not be initialized.
     Lua(String),
 }
 
 impl fmt::Display for StartError {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stack(error) => write!(to, "no stack for Lua: {error}"),
-            Self::Lua(text) => write!(to, "Lua did not start: {text}"),
+            Self::Stack(error) => write!(to, "cannot allocate the stack of a Lua interpreter: {error}"),
+            Self::Lua(text) => write!(to, "cannot initialize a Lua interpreter: {text}"),
         }
     }
 }
 
 impl std::error::Error for StartError {}
 
-/// One Lua state on a stack of its own. It stays on the thread that made it.
+/// A Lua state that runs on its own stack, as a coroutine. It cannot move to another thread.
 pub struct Interpreter {
     fiber: Coroutine<Given, Taken, ()>,
 }
 
 impl Interpreter {
-    /// An interpreter whose scripts see `version` as `redis.REDIS_VERSION`.
+    /// Creates an interpreter whose scripts see `version` as `redis.REDIS_VERSION`.
     ///
-    /// A running script draws its memory from `budget`, except for the first 512 KiB, and ends with an error if the
-    /// budget is exhausted. An idle interpreter draws nothing, and its heap is at most 4 MiB.
+    /// A running script's memory counts against `budget`, except for the first 512 KiB, and the script ends
+    /// with an error if the budget is exhausted. An idle interpreter uses none of the budget, and its heap is
+    /// at most 4 MiB.
     pub fn new(version: &str, budget: &Arc<MemoryBudget>) -> Result<Self, StartError> {
         let stack = DefaultStack::new(STACK_BYTES).map_err(StartError::Stack)?;
         let (version, budget) = (version.to_string(), Arc::clone(budget));
@@ -148,11 +153,11 @@ impl Interpreter {
         match interpreter.resume(Given::GoOn) {
             Taken::Ready => Ok(interpreter),
             Taken::Done(finished) => Err(StartError::Lua(finished.result.err().unwrap_or_default())),
-            _ => Err(StartError::Lua("out of step".to_string())),
+            _ => Err(StartError::Lua("unexpected message from the interpreter during startup".to_string())),
         }
     }
 
-    /// Prepares `call`. It starts with the first [`Running::resume`].
+    /// Prepares `call`. It starts with the first [`ScriptExecution::resume`].
     pub fn begin(self, call: Call) -> Running {
         Running(State::Prepared(self, Box::new(call)))
     }
@@ -175,8 +180,8 @@ impl fmt::Debug for Interpreter {
 }
 
 impl Drop for Interpreter {
-    /// Lets everything on the interpreter's stack end as it would by itself. The stack is never unwound from outside, as
-    /// there are frames of Lua on it.
+    /// Resumes the fiber until it exits normally. Its stack must not be unwound by force, because it holds
+    /// Lua's C frames.
     fn drop(&mut self) {
         while !self.fiber.done() {
             let _ = self.fiber.resume(Given::End);
@@ -184,8 +189,8 @@ impl Drop for Interpreter {
     }
 }
 
-/// A script that has not ended yet. May be dropped at any time, but that frees its heap without a pause, which takes
-/// up to half a second. [`Input::Stop`] does not block.
+/// A script in progress. It may be dropped at any time, but that frees its heap without pausing, which blocks
+/// for up to half a second. [`ScriptInput::Stop`] does not block.
 #[derive(Debug)]
 pub struct Running(State);
 
@@ -199,7 +204,7 @@ enum State {
 impl Running {
     /// Runs the script until its next step.
     ///
-    /// After [`Step::Done`] there is nothing to resume: this then gives an error as the result.
+    /// If called again after [`ScriptStep::Done`], it returns an error result.
     pub fn resume(&mut self, input: Input) -> Step {
         let (mut interpreter, given) = match (mem::replace(&mut self.0, State::Ended), input) {
             (State::Prepared(interpreter, _), Input::Stop(text)) => {
@@ -209,7 +214,7 @@ impl Running {
             (State::Begun(interpreter), Input::GoOn) => (interpreter, Given::GoOn),
             (State::Begun(interpreter), Input::Reply(reply)) => (interpreter, Given::Reply(reply)),
             (State::Begun(interpreter), Input::Stop(text)) => (interpreter, Given::Stop(text)),
-            (State::Ended, _) => return done(None, Finished::error("ERR the script has ended".to_string())),
+            (State::Ended, _) => return done(None, Finished::error("ERR the script has already finished".to_string())),
         };
         let step = match interpreter.resume(given) {
             Taken::Call(words) => Step::Call(words),

@@ -1,30 +1,32 @@
-//! Lua scripts and functions, as Redis 7 runs them: what is behind EVAL, EVALSHA and FCALL.
+//! Redis 7 compatible Lua scripts and functions: the runtime for `EVAL`, `EVALSHA` and `FCALL`.
 //!
-//! An [`Interpreter`] runs one script at a time, on a stack of its own. So a script stops in the middle whenever it
-//! calls a command, and goes on when it has the reply; a long one also stops from time to time, for others' sake. What
-//! drives it is a loop around [`Running::resume`]. Nothing here waits, and nothing knows what a command does.
+//! An [`Interpreter`] runs one script at a time, on its own stack. A script is suspended whenever it calls a
+//! command, and resumed with the reply. A long-running script also pauses periodically, so that other
+//! requests can run. The caller drives a script by calling [`ScriptExecution::resume`] in a loop. This crate
+//! never blocks, and executes no commands itself.
 //!
 //! ```
 //! use gyre_protocol::{MemoryBudget, Reply};
-//! use gyre_scripting::{Call, Code, Input, Interpreter, Source, Step};
+//! use gyre_scripting::{Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptSource, ScriptStep};
 //!
 //! let interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
-//! let mut call = Call::new(Code::Script(Source::new(*b"return redis.call('incr', KEYS[1]) + 1")));
+//! let source = ScriptSource::new(*b"return redis.call('incr', KEYS[1]) + 1");
+//! let mut call = ScriptCall::new(ScriptCode::Script(source));
 //! call.keys = vec![b"counter".to_vec()];
 //! let mut running = interpreter.begin(call);
-//! let mut input = Input::GoOn;
-//! let ended = loop {
+//! let mut input = ScriptInput::Continue;
+//! let output = loop {
 //!     match running.resume(input) {
-//!         Step::Call(words) => {
-//!             assert_eq!(words, [b"incr".to_vec(), b"counter".to_vec()]);
-//!             input = Input::Reply(Reply::Integer(41));
+//!         ScriptStep::Command(command) => {
+//!             assert_eq!(command, [b"incr".to_vec(), b"counter".to_vec()]);
+//!             input = ScriptInput::Reply(Reply::Integer(41));
 //!         }
-//!         Step::Pause => input = Input::GoOn,
-//!         Step::Done(ended) => break ended,
+//!         ScriptStep::Pause => input = ScriptInput::Continue,
+//!         ScriptStep::Done(output) => break output,
 //!     }
 //! };
-//! assert_eq!(ended.result, Ok(Reply::Integer(42)));
-//! let interpreter = ended.interpreter.expect("it can run the next script");
+//! assert_eq!(output.result, Ok(Reply::Integer(42)));
+//! let interpreter = output.interpreter.expect("the interpreter is reusable");
 //! # drop(interpreter);
 //! ```
 

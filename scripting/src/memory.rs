@@ -1,4 +1,5 @@
-//! The memory of a script: its Lua heap and its buffers outside of Lua, both drawn from the node's budget.
+//! Memory accounting for a script. Its Lua heap and its buffers outside of Lua both count against the node's
+//! budget.
 
 use std::fmt::{self, Display, Formatter};
 use std::ops::Deref;
@@ -13,7 +14,8 @@ use crate::native::Failure;
 /// of library functions, arguments and replies of commands, log lines and the result.
 pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// What a script uses without drawing on the budget, so that small scripts run while the budget is exhausted.
+/// Memory that does not count against the budget, so that small scripts can run while the budget is
+/// exhausted.
 const FREE_BYTES: usize = 512 << 10;
 /// The heap limit and the reservation change in multiples of this.
 const STEP_BYTES: usize = 64 << 10;
@@ -33,11 +35,11 @@ impl Display for Shortage {
         let mib = MEMORY_BYTES_MAX >> 20;
         match self {
             Self::Heap => {
-                write!(to, "the Lua values of a script may take {mib} MiB; process less data per call")
+                write!(to, "the script's Lua values exceed {mib} MiB; process less data per call")
             }
             Self::Buffers => write!(
                 to,
-                "the buffers, command arguments and result of a script may take {mib} MiB; process less data per call"
+                "the buffers, command arguments and result of the script exceed {mib} MiB; process less data per call"
             ),
             Self::Budget => {
                 to.write_str("this node's memory budget for requests in progress is exhausted; retry later")
@@ -46,7 +48,7 @@ impl Display for Shortage {
     }
 }
 
-/// What one interpreter has reserved.
+/// The memory that one interpreter has reserved.
 pub(crate) struct Account {
     heap_bytes: usize,
     buffer_bytes: usize,
@@ -105,7 +107,7 @@ impl Account {
     }
 }
 
-/// Memory outside of the Lua heap that counts against the running script until the lease is dropped.
+/// Memory outside of the Lua heap that counts against the running script until this value is dropped.
 #[derive(Default)]
 pub(crate) struct Lease {
     bytes: usize,
@@ -119,7 +121,7 @@ impl Lease {
         Ok(())
     }
 
-    /// A copy of `bytes` that the lease pays for.
+    /// Copies `bytes`, and reserves the memory of the copy.
     pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
         self.grow(bytes.len())?;
         let mut copy = Vec::with_capacity(bytes.len());
@@ -127,7 +129,8 @@ impl Lease {
         Ok(copy)
     }
 
-    /// Makes room for `count` more items in `items`, and pays for the added capacity.
+    /// Ensures that `items` has capacity for `count` more items, and reserves the memory of any added
+    /// capacity.
     #[inline]
     pub(crate) fn reserve<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), Failure> {
         if count <= items.capacity() - items.len() { Ok(()) } else { self.enlarge(items, count) }

@@ -104,7 +104,7 @@ impl Meter<'_> {
         action(meter.expect("only code on an interpreter's stack is metered"))
     }
 
-    /// Starts to measure a call whose `os.clock` begins at `now_ms`.
+    /// Starts metering a call whose `os.clock` begins at `now_ms`.
     pub(crate) fn begin(&self, now_ms: u64) {
         self.counters.instructions.set(PAUSE_INSTRUCTIONS);
         self.counters.work.set(PAUSE_WORK);
@@ -144,7 +144,7 @@ impl Meter<'_> {
         given
     }
 
-    /// Has the caller run a command.
+    /// Suspends the script until the caller has run `command`, and returns the reply.
     pub(crate) fn call(&self, words: Vec<Vec<u8>>) -> Result<Reply, Failure> {
         Work::new().add(0)?;
         self.accept(self.suspend(Taken::Call(words))).ok_or(Failure::Stopped)
@@ -160,7 +160,8 @@ impl Meter<'_> {
         if !self.is_running.get() {
             return;
         }
-        // The collector may have freed memory that other scripts need. A prepaid reservation is still to be used.
+        // The collector may have freed memory that other scripts need, so shrink the reservation. Skip that
+        // inside `with_reserved_heap`, whose reservation is about to be used.
         if self.counters.is_protected.get() {
             self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
             self.apply_heap_limit();
@@ -168,13 +169,13 @@ impl Meter<'_> {
         self.accept(self.suspend(Taken::Pause));
     }
 
-    /// The reply in `given`, or `None` if it stops the script.
+    /// The reply in `input`, or `None` if `input` stops the script.
     fn accept(&self, given: Given) -> Option<Reply> {
         match given {
             Given::Reply(reply) => return Some(reply),
             Given::GoOn => return Some(Reply::Null),
             Given::Stop(text) => self.stop(text),
-            Given::Call(_) | Given::End => self.stop("ERR the script was given up".to_string()),
+            Given::Call(_) | Given::End => self.stop("ERR the script was aborted".to_string()),
         }
         None
     }
@@ -186,14 +187,15 @@ impl Meter<'_> {
         self.counters.work.set(PAUSE_WORK);
     }
 
-    /// A lack of memory stops the script. If `pcall` could catch it, a script's result would depend on other requests.
+    /// Running out of memory stops the script. If `pcall` could catch that error, a script's result would
+    /// depend on other requests.
     fn fail(&self, shortage: Shortage) -> Failure {
         self.is_out_of_memory.set(true);
         self.stop(format!("ERR not enough memory: {shortage}"));
         Failure::Stopped
     }
 
-    /// Reserves what the heap holds now and `bytes` more. Does not stop the script if that fails.
+    /// Reserves the current heap size plus `bytes`. Does not stop the script if that fails.
     pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), Shortage> {
         let total_bytes = self.lua.used_memory().saturating_add(bytes);
         if total_bytes > self.account.borrow().heap_bytes() {
@@ -266,7 +268,7 @@ impl Drop for Meter<'_> {
     }
 }
 
-/// Counts the work of a function in Rust, in units of a few nanoseconds.
+/// Counts the work of a Rust function, in units of a few nanoseconds.
 #[derive(Clone, Copy)]
 pub(crate) struct Work(&'static Counters);
 
@@ -298,7 +300,7 @@ impl Work {
         self.add(1 + bytes / 16)
     }
 
-    /// The length of the longest prefix of `bytes` in which all satisfy `predicate`.
+    /// The length of the longest prefix of `bytes` whose bytes all satisfy `predicate`.
     #[inline]
     pub(crate) fn span(self, bytes: &[u8], predicate: impl Fn(u8) -> bool) -> Result<usize, Failure> {
         let mut length = 0;
@@ -313,7 +315,7 @@ impl Work {
         Ok(length)
     }
 
-    /// `bytes` up to the first zero, as C reads a string.
+    /// `bytes` up to the first NUL, like a C string.
     pub(crate) fn until_zero(self, bytes: &[u8]) -> &[u8] {
         let length = memchr::memchr(0, bytes).unwrap_or(bytes.len());
         self.charge(length / 16);

@@ -1,4 +1,4 @@
-//! The library `cmsgpack`: values as MessagePack.
+//! The `cmsgpack` library: MessagePack encoding and decoding.
 
 use mlua::{Lua, MultiValue, Table, Value};
 
@@ -9,9 +9,9 @@ use crate::number;
 
 /// Tables deeper than this are packed as nil (`LUACMSGPACK_MAX_NESTING`).
 const PACKED_LEVELS_MAX: usize = 16;
-/// How deep data may nest that is unpacked. Redis's limit is Lua's stack.
+/// Maximum nesting depth when unpacking. Redis is limited by Lua's stack instead.
 const UNPACKED_LEVELS_MAX: usize = 2000;
-/// Results of one `unpack`: what Lua's stack holds, with some room.
+/// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
 const RESULTS_MAX: usize = 7000;
 /// The longest encoding of a number or a length.
 const HEADER_BYTES_MAX: usize = 9;
@@ -72,7 +72,7 @@ impl Packer {
     }
 
     fn table(&mut self, table: &Table, level: usize) -> Result<(), Failure> {
-        // A table is an array if its keys are all the numbers from 1 on.
+        // A table is an array if its keys are exactly 1 to n.
         let (mut count, mut largest, mut is_array) = (0, 0, true);
         for pair in table.pairs::<Value, Value>() {
             self.work.add(10)?;
@@ -109,8 +109,8 @@ impl Packer {
     }
 }
 
-/// The first byte and a length. `kinds` are the longest length and the first byte of each kind; the first kind has the
-/// length within that byte, the others have it in one, two or four bytes behind.
+/// Appends a type byte and a length. `formats` lists the maximum length and the type byte of each format. The
+/// first format stores the length in the type byte, and the others in the following one, two or four bytes.
 fn pack_length(to: &mut Vec<u8>, length: usize, kinds: &[(usize, u8)]) {
     let kind = kinds.iter().position(|(longest, _)| length <= *longest);
     let Some((index, (longest, first))) = kind.and_then(|index| Some((index, *kinds.get(index)?))) else {
@@ -160,11 +160,12 @@ fn pack_integer(to: &mut Vec<u8>, number: i64) {
     to.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
-/// Unpacks `limit` values from byte `offset` on, and tells where the next begins; or all values.
+/// Unpacks up to `limit` values starting at byte `offset`, and returns the offset of the next value before
+/// them. Without a limit, unpacks all values.
 fn unpack(given: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, Failure> {
     let text = given.text(1)?;
     let text = text.as_bytes();
-    // Without limit and offset all is unpacked, however that was asked for.
+    // A limit and an offset of 0 mean all values, also for `unpack_limit`.
     let limit = limit.filter(|limit| *limit != 0 || offset != 0);
     if offset < 0 || limit.is_some_and(|limit| limit < 0) {
         return Err(Failure::new(format!(
@@ -214,7 +215,7 @@ impl<'a> Unpacker<'a> {
         Ok(taken)
     }
 
-    /// A number without sign of `count` bytes.
+    /// Reads a big-endian unsigned integer of `count` bytes.
     fn unsigned(&mut self, count: usize) -> Result<u64, Failure> {
         Ok(self.take(count)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }

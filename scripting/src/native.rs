@@ -1,7 +1,7 @@
-//! Functions in Rust that scripts call: how they take arguments and raise errors.
+//! Argument handling and error raising for Rust functions that scripts call.
 //!
 //! `mlua` would raise an error as userdata that owns memory outside of the Lua heap. So a function returns the value
-//! that Redis would raise, followed by a marker, and the patched Lua raises that value (see [`results`]).
+//! that Redis would raise, followed by a marker, and the patched Lua raises that value (see [`to_lua_results`]).
 
 use std::fmt::{self, Display, Formatter};
 use std::ptr;
@@ -15,18 +15,18 @@ use crate::to_lua::error_table;
 
 /// The longest error message or status reply, in bytes. Longer error messages are truncated.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// What `gyre_is_raise_marker` in `native/gyre.h` looks for. Scripts cannot create light userdata.
+/// The value that `gyre_is_raise_marker` in `native/gyre.h` checks for. Scripts cannot create light userdata.
 const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1));
 /// Units of [`Work`] for passing one argument to Rust.
 const ARGUMENT_WORK: usize = 20;
 
-/// How deep errors look for the script's own lines.
+/// Maximum number of stack frames searched for the script location of an error.
 const PLACE_LEVELS_MAX: usize = 64;
 
-/// Why a function fails.
+/// An error of a Rust function that a script has called.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// A text, raised with the place where the script called the function.
+    /// A message, raised as a string that starts with the location of the call.
     Text(String),
     /// An error reply, raised as a table.
     Reply { text: String, is_from_command: bool },
@@ -39,15 +39,15 @@ impl Failure {
         Self::Text(text.into())
     }
 
-    /// An error reply that is the script's own doing. `text` has no code.
+    /// An error reply that does not come from a command. `text` has no error code.
     pub(crate) fn reply(text: &str) -> Self {
         Self::Reply { text: format!("ERR {text}"), is_from_command: false }
     }
 
-    /// The Lua value for this failure of the function that a script has called: a string, or a table with `err`.
+    /// Converts the error to the Lua value to raise: a string, or a table with an `err` field.
     pub(crate) fn into_value(self, lua: &Lua) -> Result<Value, Self> {
         let (Self::Text(text) | Self::Reply { text, .. }) = &self else { return Err(self) };
-        // Prepaid, because a protected call fails at the C stack limit.
+        // Reserve the memory up front, because a protected call fails at the C stack limit.
         Meter::current(|meter| {
             meter.prepaid(text.len(), || {
                 if let Self::Reply { is_from_command, .. } = self {
@@ -78,13 +78,13 @@ impl From<mlua::Error> for Failure {
     }
 }
 
-/// The innermost line of the script, and the name of its chunk.
+/// The chunk name and line number of the script's innermost stack frame.
 pub(crate) fn place(lua: &Lua) -> Option<(String, usize)> {
     (1..PLACE_LEVELS_MAX).map_while(|level| lua.inspect_stack(level, line_of)).flatten().next()
 }
 
-/// The line that has called the function that runs, if the script did so itself: what of the sandbox lies between does
-/// not count, but a function in C does.
+/// The script location that called the current function. Skips frames of the sandbox, and returns `None` if
+/// the caller is a C function.
 fn caller(lua: &Lua) -> Option<(String, usize)> {
     (1..PLACE_LEVELS_MAX)
         .map_while(|level| {
@@ -94,14 +94,15 @@ fn caller(lua: &Lua) -> Option<(String, usize)> {
         .next()
 }
 
-/// The line at which a function of the script is.
+/// The chunk name and current line of `frame`, if it belongs to the script.
 fn line_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     let source = frame.source().source?;
     let is_script = [SCRIPT, FUNCTION].contains(&&*source);
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()
 }
 
-/// What a function returns to Lua for `outcome`. A failure is raised as soon as the function has returned.
+/// Converts `outcome` to the values that a function returns to Lua. An error is raised as soon as the
+/// function has returned.
 pub(crate) fn results(lua: &Lua, outcome: Result<impl IntoLuaMulti, Failure>) -> mlua::Result<MultiValue> {
     match outcome {
         Ok(values) => values.into_lua_multi(lua),
@@ -114,7 +115,7 @@ pub(crate) fn results(lua: &Lua, outcome: Result<impl IntoLuaMulti, Failure>) ->
     }
 }
 
-/// The text of an error, without what `mlua` puts around it.
+/// The message of an error, without the context and traceback that `mlua` adds.
 pub(crate) fn short(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } => lossy(message.as_bytes()),
@@ -139,7 +140,7 @@ pub(crate) fn add<R: IntoLuaMulti>(
     table.raw_set(name, native)
 }
 
-/// What a function was called with. Positions count from 1, as in error texts.
+/// The arguments of a function call. Positions count from 1, as in error messages.
 pub(crate) struct Arguments<'a> {
     pub(crate) lua: &'a Lua,
     name: &'static str,
@@ -156,12 +157,12 @@ impl<'a> Arguments<'a> {
         self.values.len()
     }
 
-    /// `nil` if it was not given.
+    /// The argument at `position`, or `nil` if it is absent.
     pub(crate) fn get(&self, position: usize) -> &Value {
         self.values.get(position.wrapping_sub(1)).unwrap_or(&Value::Nil)
     }
 
-    /// A text, or a number as one.
+    /// A string argument. A number is converted to a string.
     pub(crate) fn text(&self, position: usize) -> Result<LuaString, Failure> {
         self.optional_text(position)?.ok_or_else(|| self.expected(position, "string"))
     }
@@ -174,7 +175,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// A number, or a text that is one.
+    /// A numeric argument. A numeric string is converted to a number.
     pub(crate) fn number(&self, position: usize) -> Result<f64, Failure> {
         match self.get(position) {
             Value::Number(number) => Ok(*number),
@@ -187,7 +188,7 @@ impl<'a> Arguments<'a> {
         }
     }
 
-    /// A number without its fraction, as `luaL_checkinteger` gives it.
+    /// A numeric argument truncated to an integer, like `luaL_checkinteger`.
     pub(crate) fn integer(&self, position: usize) -> Result<i64, Failure> {
         self.number(position).map(number::to_integer)
     }
@@ -196,7 +197,7 @@ impl<'a> Arguments<'a> {
         if self.get(position).is_nil() { Ok(default) } else { self.integer(position) }
     }
 
-    /// Lua's error about an argument.
+    /// Lua's "bad argument" error.
     pub(crate) fn wrong(&self, position: usize, what: &str) -> Failure {
         Failure::Text(format!("bad argument #{position} to '{}' ({what})", self.name))
     }
@@ -207,7 +208,7 @@ impl<'a> Arguments<'a> {
     }
 }
 
-/// What `type` answers.
+/// The type name that Lua's `type` returns.
 pub(crate) fn kind_of(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",
@@ -221,7 +222,7 @@ pub(crate) fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// A string or a number as the text of an error.
+/// Converts a string or a number to an error message. `None` for other types.
 pub(crate) fn message_of(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(lossy(&text.as_bytes())),

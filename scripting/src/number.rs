@@ -1,26 +1,28 @@
-//! Numbers as Lua 5.1 and Redis treat them: always `f64`, cut to integers and written as C does.
+//! Number conversions that match Lua 5.1 and Redis: every number is an `f64`, and is truncated, parsed and
+//! formatted as in C.
 
 /// `number` as the nearest `f64`.
-#[expect(clippy::cast_precision_loss, reason = "Lua has no other numbers")]
+#[expect(clippy::cast_precision_loss, reason = "all Lua numbers are f64")]
 pub(crate) fn from_integer(number: i64) -> f64 {
     number as f64
 }
 
-/// `number` without its fraction. What does not fit gives the smallest integer, as on x86-64.
-#[expect(clippy::cast_possible_truncation, reason = "checked to fit")]
+/// Truncates `number` to an integer. NaN and out-of-range values give `i64::MIN`, as on x86-64.
+#[expect(clippy::cast_possible_truncation, reason = "the range is checked first")]
 pub(crate) fn to_integer(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     if (-LIMIT..LIMIT).contains(&number) { number as i64 } else { i64::MIN }
 }
 
 /// `number` as the nearest `f64`.
-#[expect(clippy::cast_precision_loss, reason = "Lua has no other numbers")]
+#[expect(clippy::cast_precision_loss, reason = "all Lua numbers are f64")]
 pub(crate) fn from_unsigned(number: u64) -> f64 {
     number as f64
 }
 
-/// The 64 bits of an integer with or without a sign. What does not fit gives the highest bit alone, or none.
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked to fit")]
+/// Truncates `number` to the 64 bits of a signed or unsigned integer. NaN and values that are too small give
+/// 2^63, and values that are too large give 0.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked first")]
 pub(crate) fn to_bits(number: f64) -> u64 {
     const LIMIT: f64 = 18_446_744_073_709_551_616.0;
     if number < 0.0 || number.is_nan() {
@@ -33,7 +35,7 @@ pub(crate) fn to_bits(number: f64) -> u64 {
 }
 
 /// `number` in single precision.
-#[expect(clippy::cast_possible_truncation, reason = "that is what is asked for")]
+#[expect(clippy::cast_possible_truncation, reason = "the loss of precision is intended")]
 pub(crate) fn to_single(number: f64) -> f32 {
     number as f32
 }
@@ -43,7 +45,7 @@ pub(crate) fn seconds(milliseconds: u64) -> f64 {
     from_integer(i64::try_from(milliseconds).unwrap_or(i64::MAX)) / 1000.0
 }
 
-/// The number at the beginning of `text`, as C's `strtod` reads it, and its length.
+/// Parses the number at the start of `text` like C's `strtod`. Returns it with its length in bytes.
 pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');
@@ -82,7 +84,7 @@ pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
     Some((value, end))
 }
 
-/// What is behind `0x`: digits, a fraction, and an exponent of two.
+/// Parses the part after `0x`: digits, an optional fraction, and an optional binary exponent.
 fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let (mut value, mut scale, mut has_digits, mut is_fraction, mut at) = (0.0, 0_i32, false, false, 0);
     while let Some(byte) = text.get(at) {
@@ -109,7 +111,7 @@ fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     has_digits.then(|| (value * 2_f64.powi(scale), at))
 }
 
-/// `number` as C's `%.{digits}g` writes it.
+/// Formats `number` like C's `%.{digits}g`.
 pub(crate) fn format(number: f64, digits: usize) -> String {
     if number.is_nan() {
         return if number.is_sign_negative() { "-nan" } else { "nan" }.to_string();
@@ -117,7 +119,7 @@ pub(crate) fn format(number: f64, digits: usize) -> String {
     if number.is_infinite() {
         return if number < 0.0 { "-inf" } else { "inf" }.to_string();
     }
-    // Most numbers are small integers, whose digits need no care.
+    // Fast path: most numbers are small integers.
     if number.fract() == 0.0
         && number.abs() < 1e14
         && digits >= 14
@@ -137,7 +139,7 @@ pub(crate) fn format(number: f64, digits: usize) -> String {
     without_zeros(&format!("{number:.decimals$}")).to_string()
 }
 
-/// Cuts the zeros at the end of a fraction.
+/// Removes the trailing zeros of a fraction.
 fn without_zeros(text: &str) -> &str {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }

@@ -1,7 +1,7 @@
-//! The patterns of Lua 5.1.
+//! Lua 5.1 pattern matching.
 //!
-//! The matcher does what that of `lstrlib.c` does. But it can be interrupted, and it says so when a pattern is too complex
-//! for its stack.
+//! The matcher behaves like the one in `lstrlib.c`, except that it can be interrupted, and that it returns an
+//! error if a pattern is too complex for its stack.
 
 use mlua::{Lua, MultiValue, Value};
 
@@ -9,9 +9,9 @@ use crate::memory::Buffer;
 use crate::meter::{SLICE_BYTES, Work};
 use crate::native::{Arguments, Failure};
 
-/// Captures of one pattern (`LUA_MAXCAPTURES`).
+/// Maximum number of captures in a pattern (`LUA_MAXCAPTURES`).
 const CAPTURES_MAX: usize = 32;
-/// Nested repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
+/// Maximum nesting depth of repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
 const LEVELS_MAX: usize = 200;
 
 /// A plain search looks for this many bytes of the needle, and then compares the rest.
@@ -72,8 +72,9 @@ pub(crate) fn first(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     (0..count).map(|index| matcher.capture(given.lua, index, start, end)).collect()
 }
 
-/// `search(subject, pattern, from, has_anchor)`, on which `gmatch` and `gsub` are built: the first and the last position
-/// of the next match, and its captures. `^` is an anchor or a character.
+/// `search(subject, pattern, from, has_anchor)`, the basis of `gmatch` and `gsub`. Returns the first and last
+/// position of the next match, and its captures. A leading `^` is an anchor if `has_anchor`, and otherwise a
+/// literal.
 pub(crate) fn next(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (given.text(1)?, given.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
@@ -86,7 +87,7 @@ pub(crate) fn next(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     }
 }
 
-/// `string.gsub` with a text in place of the matches.
+/// `string.gsub` with a string as the replacement.
 pub(crate) fn substitute(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     let (subject, pattern) = (given.text(1)?, given.text(2)?);
     let by = given.optional_text(3)?.ok_or_else(|| given.wrong(3, "string/function/table expected"))?;
@@ -113,7 +114,7 @@ pub(crate) fn substitute(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     Ok(MultiValue::from_vec(vec![Value::String(given.lua.create_string(&*out)?), Value::Integer(count)]))
 }
 
-/// The third argument of `find` and `match`: where to begin, from the end if negative.
+/// Parses the third argument of `find` and `match`: the start position, counted from the end if negative.
 fn start(given: &Arguments<'_>, length: usize) -> Result<usize, Failure> {
     let init = given.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
@@ -128,7 +129,7 @@ fn position(position: usize) -> Value {
 #[derive(Clone, Copy, PartialEq)]
 enum End {
     Open,
-    /// `()`: the position alone.
+    /// `()`, which captures only a position.
     Position,
     At(usize),
 }
@@ -153,7 +154,7 @@ type Outcome = Result<Option<usize>, Failure>;
 impl<'a> Matcher<'a> {
     fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool) -> Self {
         let work = Work::new();
-        // A pattern ends at its first zero byte: `%z` stands for it.
+        // A pattern ends at its first NUL byte. Patterns use `%z` to match one.
         let pattern = work.until_zero(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
             Some(rest) if has_anchor => (rest, true),
@@ -162,7 +163,7 @@ impl<'a> Matcher<'a> {
         Self { subject, pattern, is_anchored, captures: Vec::new(), levels: 0, work }
     }
 
-    /// The first match that begins at `from` or behind.
+    /// The first match that begins at or after `from`.
     fn search(&mut self, from: usize) -> Result<Option<(usize, usize)>, Failure> {
         for start in from..=self.subject.len() {
             self.captures.clear();
@@ -181,7 +182,7 @@ impl<'a> Matcher<'a> {
         self.pattern.get(position).copied()
     }
 
-    /// Matches the pattern from `p` on with the subject from `s` on. Gives the end of the match.
+    /// Matches the pattern from offset `p` against the subject from offset `s`. Returns the end of the match.
     fn run(&mut self, s: usize, p: usize) -> Outcome {
         if self.levels >= LEVELS_MAX {
             return Err(Failure::new("pattern too complex"));
@@ -351,7 +352,7 @@ impl<'a> Matcher<'a> {
         Ok(is_here.then_some(s + captured.len()))
     }
 
-    /// Where the item at `p` ends: one character, `%` and one, or a set.
+    /// The end of the pattern item at `p`, which is a single character, a `%` escape, or a set.
     fn item_end(&self, p: usize) -> Result<usize, Failure> {
         match self.at(p) {
             Some(b'%') if self.at(p + 1).is_none() => Err(Failure::new("malformed pattern (ends with '%')")),
@@ -378,7 +379,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether the subject has at `s` what the item from `p` to `end` stands for.
+    /// Whether the subject's byte at `s` matches the pattern item from `p` to `end`.
     fn is_single(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(byte) = self.subject.get(s).copied() else { return false };
         match self.at(p) {
@@ -419,7 +420,8 @@ impl<'a> Matcher<'a> {
         !is_member
     }
 
-    /// A capture of the match from `start` to `end`. The first is the whole match if there are none.
+    /// Capture `index` of the match from `start` to `end`. If the pattern has no captures, index 0 is the
+    /// whole match.
     fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, Failure> {
         let (from, to) = match self.captures.get(index) {
             Some((from, End::At(to))) => (*from, *to),
@@ -447,7 +449,7 @@ impl<'a> Matcher<'a> {
         ends.into_iter().chain(captures).collect()
     }
 
-    /// Adds `text` with what `%0` to `%9` stand for.
+    /// Appends the replacement `text`, expanding `%0` to `%9`.
     fn expand(&self, text: &[u8], start: usize, end: usize, to: &mut Buffer) -> Result<(), Failure> {
         let mut bytes = text.iter();
         while let Some(byte) = bytes.next() {
@@ -469,7 +471,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-/// `%a` and the like, in the locale C. Upper case letters stand for the opposite, others for themselves.
+/// Whether `byte` is in a character class such as `%a`, in the C locale. An uppercase letter negates its
+/// class, and any other character matches itself.
 fn is_of_class(byte: u8, class: u8) -> bool {
     let is_member = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -1,4 +1,4 @@
-//! `math.random` as Redis has it: the generator `drand48`, the same numbers on every machine.
+//! `math.random` as in Redis: the `drand48` generator, which gives the same numbers on every machine.
 
 use crate::native::{Arguments, Failure};
 use crate::number;
@@ -9,25 +9,25 @@ pub(crate) struct Random(u64);
 const MASK: u64 = (1 << 48) - 1;
 
 impl Random {
-    /// Begins with a seed that the caller has drawn: all of its bits count.
+    /// Creates a generator from the caller's seed, using all 64 bits.
     pub(crate) fn new(seed: u64) -> Self {
-        // Seeds that differ little must not give numbers that do.
+        // Mix the bits, so that similar seeds do not give similar numbers.
         Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16 & MASK)
     }
 
-    /// `math.randomseed`: 32 bits of `seed`.
+    /// `math.randomseed`: uses the lower 32 bits of `seed`.
     pub(crate) fn seeded(seed: i64) -> Self {
         let low = u64::from_le_bytes(seed.to_le_bytes()) & 0xffff_ffff;
         Self(low << 16 | 0x330e)
     }
 
-    /// The next number of 31 bits.
+    /// The next 31-bit number.
     fn next(&mut self) -> i64 {
         self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & MASK;
         i64::try_from(self.0 >> 17).unwrap_or(0)
     }
 
-    /// `math.random`: a fraction, or a whole number between two bounds.
+    /// `math.random`: a fraction in [0, 1), or an integer between two bounds.
     pub(crate) fn number(&mut self, given: &Arguments<'_>) -> Result<f64, Failure> {
         const MAX: i64 = i32::MAX as i64;
         let fraction = number::from_integer(self.next() % MAX) / number::from_integer(MAX);

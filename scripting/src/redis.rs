@@ -1,4 +1,5 @@
-//! `redis.*` and `math.random`: the functions that reach the caller, or the state of the script that runs.
+//! `redis.*` and `math.random`: the functions that call back to the caller or use the state of the running
+//! script.
 
 use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
@@ -12,7 +13,8 @@ use crate::run::Run;
 use crate::source::Sha;
 use crate::to_lua::{error_table, error_text, reply_bytes};
 
-/// Stands in place of a command's name, and the command behind it, when a script asks whether its user may run that. The answer is null if not.
+/// The pseudo-command for `redis.acl_check_cmd`. Its arguments are the command to check. The caller replies
+/// with null if the script's user may not run that command.
 pub const ACL_CHECK: &[u8] = b"redis.acl_check_cmd";
 
 const LEVELS: [(&str, i64); 4] =
@@ -20,7 +22,7 @@ const LEVELS: [(&str, i64); 4] =
 const REPLICATIONS: [(&str, i64); 5] =
     [("REPL_NONE", 0), ("REPL_AOF", 1), ("REPL_SLAVE", 2), ("REPL_REPLICA", 2), ("REPL_ALL", 3)];
 
-/// The table `redis` of scripts.
+/// Creates the `redis` table.
 pub(crate) fn library<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
@@ -55,7 +57,7 @@ pub(crate) fn library<'scope, 'env>(
         });
         Ok(Value::Nil)
     })?;
-    // What a script writes is written once, at its end: there is nothing to choose.
+    // A script's writes are committed together when it ends, so the replication mode has no effect.
     adding.add("set_repl", |_, given| {
         only(given, "redis.set_repl() requires two arguments.")?;
         match integer(given, 1) {
@@ -96,7 +98,7 @@ pub(crate) fn math<'scope, 'env>(
     Ok(table)
 }
 
-/// A table that gets functions.
+/// Registers functions that need the script's state in a Lua table.
 struct Adding<'a, 'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     run: &'env Run<'env>,
@@ -132,7 +134,7 @@ fn only(given: &Arguments<'_>, otherwise: &str) -> Result<(), Failure> {
     if given.len() == 1 { Ok(()) } else { Err(Failure::reply(otherwise)) }
 }
 
-/// As `lua_tonumber` gives it: zero for what is no number.
+/// An integer argument, or 0 if it is not a number, as with `lua_tonumber`.
 fn integer(given: &Arguments<'_>, position: usize) -> i64 {
     given.integer(position).unwrap_or(0)
 }
@@ -163,7 +165,8 @@ fn log(run: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
     Ok(Value::Nil)
 }
 
-/// Has the caller run the command in `given`, with `prefix` before its name. An error reply is a failure.
+/// Sends the command in `args` to the caller, with `prefix` before its name, and returns the reply. An error
+/// reply becomes an `Err`.
 fn call(run: &Run<'_>, given: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, Failure> {
     let reply = {
         let mut lease = Lease::default();
@@ -183,7 +186,7 @@ fn call(run: &Run<'_>, given: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<V
     run.meter.prepaid(bytes, || Ok(run.names.value(given.lua, &reply, run.resp())?))
 }
 
-/// The words of a command, as Redis reads arguments.
+/// Converts Lua arguments to command arguments, as Redis does.
 fn words_of(
     given: &Arguments<'_>,
     prefix: Option<&[u8]>,

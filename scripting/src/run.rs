@@ -16,7 +16,7 @@ use crate::number;
 use crate::random::Random;
 use crate::to_lua::Names;
 
-/// Logged lines that are kept of one script, and their bytes.
+/// Maximum number of log lines per script, and their maximum total size.
 const LOGS_MAX: usize = 1000;
 const LOG_BYTES_MAX: usize = 1 << 20;
 
@@ -24,7 +24,7 @@ pub(crate) struct Run<'y> {
     pub(crate) meter: &'y Meter<'y>,
     /// The names of the fields that replies have in Lua.
     pub(crate) names: Names,
-    /// What the script has set of `cjson`.
+    /// The script's `cjson` settings.
     pub(crate) json: Rc<Cell<json::Settings>>,
     resp: Cell<Resp>,
     logs: RefCell<Logs>,
@@ -52,7 +52,7 @@ impl<'y> Run<'y> {
         })
     }
 
-    /// Forgets the script before.
+    /// Resets the state for a new call.
     pub(crate) fn begin(&self, call: &Call) {
         self.meter.begin(call.now_ms);
         self.resp.set(Resp::Two);
@@ -72,7 +72,7 @@ impl<'y> Run<'y> {
         self.resp.set(resp);
     }
 
-    /// What code is called that the script compiles itself.
+    /// The chunk name for code that the script compiles with `load` or `loadstring`.
     pub(crate) fn chunk_name(&self) -> &'static str {
         self.chunk_name.get()
     }
@@ -94,7 +94,7 @@ impl<'y> Run<'y> {
         self.logs.take().lines
     }
 
-    /// Joins `words` to a line for the log. A line that exceeds the limits is dropped before it is built.
+    /// Joins `parts` into a log line. A line that exceeds the limits is dropped before it is built.
     pub(crate) fn log(&self, level: LogLevel, words: &[LuaString]) -> Result<(), Failure> {
         let mut logs = self.logs.borrow_mut();
         let bytes = words.iter().map(|word| word.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);

@@ -1,26 +1,26 @@
-//! The first line of scripts and libraries: `#!lua name=library flags=no-writes,allow-oom`.
+//! Parses the shebang line of scripts and libraries: `#!lua name=library flags=no-writes,allow-oom`.
 //!
-//! Needs no interpreter. The flags are the caller's to enforce.
+//! Parsing needs no interpreter. The caller must enforce the flags.
 
 use crate::native::lossy;
 
 /// The longest first line, in bytes. It is parsed outside of a script's time and memory limits.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// What a script or function promises, or asks for.
+/// The flags that a script or function declares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Flags(u8);
 
 impl Flags {
-    /// It calls no command that writes.
+    /// The script calls no write commands.
     pub const NO_WRITES: Self = Self(1);
-    /// It may run when memory is short.
+    /// The script may run when the server is out of memory.
     pub const ALLOW_OOM: Self = Self(2);
-    /// It may run on a replica that is behind.
+    /// The script may run on a stale replica.
     pub const ALLOW_STALE: Self = Self(4);
-    /// It must not run in a cluster.
+    /// The script must not run in cluster mode.
     pub const NO_CLUSTER: Self = Self(8);
-    /// Its keys may lie in several slots.
+    /// The script may access keys in different slots.
     pub const ALLOW_CROSS_SLOT_KEYS: Self = Self(16);
 
     const NAMES: [(&'static str, Self); 5] = [
@@ -41,7 +41,7 @@ impl Flags {
         Self::NAMES.into_iter().filter(move |(_, flag)| self.contains(*flag)).map(|(name, _)| name)
     }
 
-    /// Whether all of `other` are set.
+    /// Whether all flags of `other` are set.
     pub fn contains(self, other: Self) -> bool {
         self.0 & other.0 == other.0
     }
@@ -58,24 +58,25 @@ impl FromIterator<Flags> for Flags {
     }
 }
 
-/// A script taken apart.
+/// A script, split into its flags and its code.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Script<'a> {
-    /// `None` if there is no first line that tells them: such a script may do what scripts did before there were flags.
+    /// `None` if the script has no shebang. Such a script behaves as in Redis versions before flags were
+    /// introduced.
     pub flags: Option<Flags>,
-    /// What is to be compiled. It begins with the end of the first line, so that lines keep their numbers.
+    /// The code to compile. It includes the newline that ends the shebang, which preserves line numbers.
     pub code: &'a [u8],
 }
 
-/// A library taken apart.
+/// A library, split into its name and its code.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Library<'a> {
     pub name: String,
-    /// See [`Script::code`].
+    /// See [`ParsedScript::code`].
     pub code: &'a [u8],
 }
 
-/// Reads the first line of a script. Errors are the text behind `ERR`.
+/// Parses the shebang of a script. An error is the message without the `ERR` prefix.
 pub fn script(text: &[u8]) -> Result<Script<'_>, String> {
     if !text.starts_with(b"#!") {
         return Ok(Script { flags: None, code: text });
@@ -100,7 +101,7 @@ pub fn script(text: &[u8]) -> Result<Script<'_>, String> {
     Ok(Script { flags: Some(flags), code })
 }
 
-/// Reads the first line of a library. Errors are the text behind `ERR`.
+/// Parses the shebang of a library. An error is the message without the `ERR` prefix.
 pub fn library(text: &[u8]) -> Result<Library<'_>, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_string());
@@ -133,12 +134,13 @@ pub fn library(text: &[u8]) -> Result<Library<'_>, String> {
     Ok(Library { name, code })
 }
 
-/// The first line, and the rest from its end on.
+/// Splits `text` before its first newline.
 fn first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
     text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map(|end| text.split_at(end))
 }
 
-/// The words of a line. A word may stand in quotes, or have some within. `None` if quotes are not closed.
+/// Splits a line at whitespace. All or part of a token may be quoted. Returns `None` if a quote is not
+/// closed.
 fn split(line: &[u8]) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<Vec<u8>> = None;

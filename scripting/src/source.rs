@@ -1,14 +1,14 @@
-//! The text of a script, and the SHA-1 by which clients name it.
+//! The source code of a script, and the SHA-1 by which clients identify it.
 
 use std::fmt::{self, Display, Formatter, Write as _};
 use std::sync::Arc;
 
 use sha1::{Digest as _, Sha1};
 
-/// The longest script, in bytes. The lexer of Lua 5.1 counts with 32 bits (CVE-2025-46819).
+/// Maximum size of a script, in bytes. Lua 5.1's lexer uses 32-bit counters (CVE-2025-46819).
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 
-/// The SHA-1 of a script. Written as 40 lower case hexadecimal digits.
+/// The SHA-1 of a script. Displayed as 40 lowercase hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Sha([u8; 20]);
 
@@ -49,7 +49,7 @@ impl Display for Sha {
     }
 }
 
-/// The SHA-1 of `text` in hexadecimal digits, as `redis.sha1hex` and SCRIPT LOAD answer it.
+/// The SHA-1 of `text` in hexadecimal, as `redis.sha1hex` and `SCRIPT LOAD` return it.
 pub fn sha1hex(text: &[u8]) -> String {
     let mut digits = String::with_capacity(40);
     // Writing to a string never fails.
@@ -57,7 +57,7 @@ pub fn sha1hex(text: &[u8]) -> String {
     digits
 }
 
-/// The text of a script or of a library. Cheap to clone.
+/// The source code of a script or a library. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
     text: Arc<[u8]>,
@@ -65,7 +65,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Takes `text` and computes its SHA-1, which is all that a later call of the same script needs.
+    /// Stores `text` and computes its SHA-1, by which later calls find the compiled script.
     pub fn new(text: impl Into<Arc<[u8]>>) -> Self {
         let text = text.into();
         let sha = Sha::of(&text);

@@ -1,4 +1,4 @@
-//! The library `struct`: numbers and texts as a C program lays them out in memory.
+//! The `struct` library: packs numbers and strings into C struct layouts, and unpacks them.
 
 use mlua::{Lua, MultiValue, Table, Value};
 
@@ -9,7 +9,7 @@ use crate::number;
 
 /// The longest integer, in bytes (`MAXINTSIZE`).
 const INTEGER_BYTES_MAX: usize = 32;
-/// Results of one `unpack`: what Lua's stack holds, with some room.
+/// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
 const RESULTS_MAX: usize = 7000;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -20,15 +20,15 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// One letter of a format, with the number behind it.
+/// One option of a format string: a letter and its size.
 struct Item {
     letter: u8,
     bytes: usize,
-    /// Bytes before it, so that it is aligned.
+    /// Padding bytes before the item, for alignment.
     padding: usize,
 }
 
-/// Reads a format letter by letter.
+/// A parser for format strings.
 struct Format<'a> {
     rest: &'a [u8],
     is_big: bool,
@@ -73,7 +73,7 @@ impl<'a> Format<'a> {
         Ok(Some(Item { letter: *letter, bytes, padding }))
     }
 
-    /// What a letter means that stands for no value.
+    /// Applies an option that has no value: byte order, alignment or a space.
     fn control(&mut self, letter: u8, given: &Arguments<'_>) -> Result<(), Failure> {
         match letter {
             b' ' => {}
@@ -220,7 +220,7 @@ fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
     Ok(MultiValue::from_vec(results))
 }
 
-/// An integer from its bytes, the lowest first. Of more than eight, the lowest eight count.
+/// Decodes a little-endian integer. Only the lowest eight bytes are used.
 fn integer(little: &[u8], is_signed: bool) -> f64 {
     let value = little.iter().take(8).rev().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
     if !is_signed {

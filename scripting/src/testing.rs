@@ -1,10 +1,10 @@
-//! Scripts for tests.
+//! Test helpers for running scripts.
 
 use gyre_protocol::{MemoryBudget, Reply};
 
 use crate::{Call, Code, Ended, Input, Interpreter, Source, Step};
 
-/// Runs `call` to its end. `answer` runs the commands.
+/// Runs `call` to completion. `handle_command` executes the commands that it calls.
 pub(crate) fn run(
     interpreter: Interpreter,
     call: Call,
@@ -19,7 +19,7 @@ pub(crate) fn run(
             Step::Done(ended) => return *ended,
         }
     }
-    panic!("the script does not end");
+    panic!("the script did not finish");
 }
 
 pub(crate) fn interpreter() -> Interpreter {
@@ -34,17 +34,17 @@ pub(crate) fn script(text: &str) -> Call {
     call
 }
 
-/// What `text` gives whose commands all have the reply `reply`.
+/// Runs the script `text`, replying to each of its commands with `reply`.
 pub(crate) fn eval_with(text: &str, reply: &Reply) -> Result<Reply, String> {
     run(interpreter(), script(text), |_| reply.clone()).result
 }
 
-/// What a script without commands gives.
+/// Runs a script that calls no commands.
 pub(crate) fn eval(text: &str) -> Result<Reply, String> {
     eval_with(text, &Reply::error("ERR no command is expected"))
 }
 
-/// The text that a script returns.
+/// The string that a script returns.
 pub(crate) fn text(script: &str) -> String {
     match eval(script) {
         Ok(Reply::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
@@ -52,7 +52,7 @@ pub(crate) fn text(script: &str) -> String {
     }
 }
 
-/// The error of a script, without the place where it was raised.
+/// The error of a script, without its source location.
 pub(crate) fn error(script: &str) -> String {
     let text = eval(script).unwrap_err();
     text.split(" script: ").next().unwrap().to_string()

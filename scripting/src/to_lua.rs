@@ -1,4 +1,4 @@
-//! Replies of commands as scripts see them.
+//! Converts command replies to Lua values.
 
 use gyre_protocol::{Reply, Resp, double};
 use mlua::{Lua, LuaString, Table, Value};
@@ -7,7 +7,7 @@ use crate::meter::Work;
 use crate::native::lossy;
 use crate::number;
 
-/// The names of the fields that stand for the types of replies, made once.
+/// The field names that identify reply types in Lua tables, interned once per interpreter.
 pub(crate) struct Names {
     pub(crate) ok: LuaString,
     pub(crate) err: LuaString,
@@ -41,9 +41,9 @@ impl Names {
         single(lua, &self.ok, text)
     }
 
-    /// `reply` as `redis.call` returns it, with RESP `resp` chosen by the script.
+    /// Converts `reply` to the result of `redis.call`, in the RESP version that the script has selected.
     ///
-    /// Replies nest as deep as the commands that make them, never deeper than a few levels.
+    /// The recursion is safe, because command replies nest only a few levels deep.
     pub(crate) fn value(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
         Work::new().add(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
@@ -53,7 +53,8 @@ impl Names {
             Reply::Simple(line) => single(lua, &self.ok, lua.create_string(line.as_bytes())?),
             Reply::Error(line) => error_table(lua, &lossy(&error_text(line.as_bytes())), true),
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
-            // What another node has written does not come from a command that a script calls.
+            // `Raw` holds a reply that another node has encoded. Commands that a script calls never return
+            // it.
             Reply::Bulk(bytes) | Reply::Raw(bytes) => text(bytes),
             Reply::Null | Reply::NullArray if is_old => Ok(Value::Boolean(false)),
             Reply::Null | Reply::NullArray => Ok(Value::Nil),
@@ -154,7 +155,8 @@ pub(crate) fn reply_bytes(reply: &Reply) -> usize {
         }
 }
 
-/// An error reply. Redis marks those of commands, as they are counted already.
+/// Creates an error table. As in Redis, errors from commands are marked, because the error statistics have
+/// already counted them.
 pub(crate) fn error_table(lua: &Lua, text: &str, is_from_command: bool) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(0, 2)?;
     table.raw_set("err", text)?;
@@ -171,7 +173,7 @@ fn single(lua: &Lua, name: &LuaString, value: impl mlua::IntoLua) -> mlua::Resul
     Ok(Value::Table(table))
 }
 
-/// A key that is `nil` or not a number has no place in a table.
+/// Sets `key` in `table`, unless it is `nil` or NaN, which Lua does not allow as keys.
 fn set_unless_nil(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua::Result<()> {
     match key {
         Value::Nil => Ok(()),
@@ -180,7 +182,8 @@ fn set_unless_nil(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua:
     }
 }
 
-/// What the field `err` of an error has: its code and its text. `text` may begin with `-`; alone, it gets the code `ERR`.
+/// Normalizes an error to `CODE message` for the `err` field. Removes a leading `-`. A single word gets the
+/// code `ERR`.
 pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     let (code, rest) = match text.iter().position(|byte| *byte == b' ') {

@@ -64,7 +64,7 @@ impl Overlay {
         self.changed.get(&place).map_or_else(|| self.base.get(place), Option::as_ref)
     }
 
-    /// Sets or removes the element with ID `place`. `was_there` is whether it existed before.
+    /// Sets or removes the element with ID `id`. `existed` is whether it existed before.
     pub(super) fn put(&mut self, place: Place, element: Option<Element>, was_there: bool) {
         if let Some(grown) = self.grown.get_mut(place.kind as usize) {
             *grown += isize::from(element.is_some()) - isize::from(was_there);
@@ -111,7 +111,7 @@ impl Overlay {
         nth(&self.base, kind, end, *gone)
     }
 
-    /// The trim watermark that records the removal of `taken` from a list, if it needs no tombstone. See
+    /// The trim watermark that records the removal of `removed` from a list, if it needs no tombstone. See
     /// [`Elements::floor_above`].
     pub(super) fn floor_above(&self, taken: Place) -> Option<(Place, u64)> {
         let is_right = taken.halves().0 >= LIST_MIDDLE;
@@ -129,7 +129,7 @@ impl Overlay {
         reach
     }
 
-    /// The `base` element of `kind` at index `rank`, if it has not been removed and all changes are unmerged
+    /// The `base` element of `kind` at `index`, if it has not been removed and all changes are unmerged
     /// removals.
     pub(super) fn former(&self, kind: Kind, rank: usize) -> Option<&Element> {
         let element = self.base.nth(kind, rank).filter(|_| self.has_only_lost())?;
@@ -142,7 +142,7 @@ impl Overlay {
     }
 }
 
-/// The element at index `rank`, counted from `end`.
+/// The element at `index`, counted from `end`.
 fn nth(elements: &Elements, kind: Kind, end: End, rank: usize) -> Option<&Element> {
     let rank = match end {
         End::Left => rank,

@@ -105,7 +105,7 @@ fn sources(keys: &[Draft]) -> Result<Vec<Source<'_>>, Refusal> {
 }
 
 /// Returns the resulting members and scores, unordered, and whether `WITHSCORES` was given. That option is
-/// accepted only if `may_tell_scores`.
+/// accepted only if `allows_scores`.
 fn combine<'a>(
     keys: &'a [Draft],
     mut options: &[&[u8]],

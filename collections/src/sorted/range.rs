@@ -118,7 +118,7 @@ fn name_cut(word: &[u8], is_stop: bool) -> Option<Cut<'_>> {
     }
 }
 
-/// Returns the members that `words` select, in order, and whether `WITHSCORES` was given. The syntax is
+/// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax is
 /// `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
 pub(super) fn select<'a>(
     key: &'a Draft,

@@ -48,7 +48,7 @@ fn dumped_group(key: &Draft, group: &Group) -> rdb::Group {
     rdb::Group { name: group.name.clone(), last_id: group.last.0, read: group.read, consumers, pending }
 }
 
-/// Converts `stream` to the elements of a key, in the format of [`packed`].
+/// Converts `stream` to the elements of a key, in the format of [`pack_element`].
 pub(crate) fn restored(stream: &rdb::Stream, now: UnixMillis) -> Vec<(Vec<u8>, Vec<u8>)> {
     let key = &mut Draft::new(Elements::default(), None, Surroundings { now, actor: 0, random: 0 });
     for entry in &stream.entries {

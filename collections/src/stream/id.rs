@@ -56,7 +56,7 @@ impl Id {
         Some(Id::new(ms, next)).filter(|id| *id > last)
     }
 
-    /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `missing`.
+    /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `default_sequence`.
     pub(super) fn parse(word: &[u8], missing: u64) -> Result<Id, Refusal> {
         let (ms, sequence) = split(word);
         let sequence = sequence.map_or(Some(missing), number);

@@ -50,7 +50,7 @@ impl Counts {
         }
     }
 
-    /// A group's `entries-read` after it reads `id`, given the previous value `read`.
+    /// A group's `entries-read` after it reads `id`, given the previous value `entries_read`.
     pub(super) fn read_after(&self, read: Option<u64>, id: Id) -> Option<u64> {
         match read {
             Some(read) if !self.has_gaps(id) => Some(read.saturating_add(1)),

@@ -270,7 +270,7 @@ pub fn packed(element: &Element) -> (Vec<u8>, Vec<u8>) {
     (name, element.value().to_vec())
 }
 
-/// Inserts a [packed] element into `key`.
+/// Inserts an element that [`pack_element`] has encoded into `key`.
 pub(crate) fn unpack(key: &mut Draft, name: &[u8], value: &[u8]) {
     let Some((place, name)) = name.split_at_checked(PLACE_BYTES) else { return };
     let is_of_stream = |place: &Place| matches!(place.kind, Kind::Stream | Kind::Entry);

@@ -31,7 +31,7 @@ pub struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    /// Parses the arguments of `XREADGROUP` if `is_of_group`, and otherwise of `XREAD`.
+    /// Parses the arguments of `XREADGROUP` if `is_xreadgroup`, and otherwise of `XREAD`.
     pub fn parse(words: &[&'a [u8]], is_of_group: bool) -> Result<Reading<'a>, Refusal> {
         let mut reading =
             Reading { group: None, block_ms: None, count: 0, is_acknowledged: false, streams: Vec::new() };

@@ -138,7 +138,7 @@ impl Group {
         hash(name, 42).max(1)
     }
 
-    /// A new group named `name`. Set its start with [`Group::begin_at`].
+    /// A new group named `name`. Set its start with [`Group::set_start`].
     pub(super) fn new(name: &[u8]) -> Group {
         let number = Group::number(name);
         Group {
@@ -232,7 +232,7 @@ impl Group {
         Head::all(key).map(mark).collect()
     }
 
-    /// Records that the entries that were new by `marks` have been delivered up to `end`. `is_more` says
+    /// Records that the entries that were new by `cursors` have been delivered up to `end`. `has_more` says
     /// whether others may follow.
     pub(super) fn pass(&mut self, key: &Draft, marks: &[(u8, Id)], end: Id, is_more: bool) {
         if is_more && end < self.last {

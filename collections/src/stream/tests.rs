@@ -154,7 +154,7 @@ proptest! {
                         let id = if chosen { format!("{clock}-1") } else { "*".to_owned() };
                         let added_now = sides[side].run(clock, &format!("xadd {id} a b")).0;
                         let Answer::Bytes(id) = added_now else { panic!("{added_now:?}") };
-                        prop_assert!(added.insert(id), "an ID was given twice");
+                        prop_assert!(added.insert(id), "an ID was generated twice");
                     }
                 }
                 4..8 => {
@@ -191,12 +191,12 @@ proptest! {
         delivered.extend(ids(&sides[0].run(100_001, "xreadgroup s g c 0 ack >").0));
         let text = |id: &Vec<u8>| String::from_utf8(id.clone()).unwrap();
         let lost: Vec<String> = added.difference(&delivered).map(text).collect();
-        prop_assert!(lost.is_empty(), "{lost:?} never came");
+        prop_assert!(lost.is_empty(), "{lost:?} were never delivered");
         // Every delivered and unacknowledged entry can be claimed.
         let pending: BTreeSet<Vec<u8>> = ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
         let open = delivered.difference(&acknowledged);
         let lost: Vec<String> = open.filter(|id| !pending.contains(*id)).map(text).collect();
-        prop_assert!(lost.is_empty(), "{lost:?} were forgotten");
+        prop_assert!(lost.is_empty(), "{lost:?} are missing from the pending list");
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Parses one trim option at the start of `words` and returns the remaining arguments; `None` if there is
+    /// Parses one trim option at the start of `args` and returns the remaining arguments; `None` if there is
     /// no such option.
     pub(super) fn take<'w, 'a>(&mut self, words: &'w [&'a [u8]]) -> Result<Option<&'w [&'a [u8]]>, Refusal> {
         let [name, rest @ ..] = words else { return Ok(None) };

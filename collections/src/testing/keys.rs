@@ -37,7 +37,7 @@ impl Keys {
                 let mut draft = self.draft(key);
                 let answer = (command.run)(&mut draft, words);
                 let patch = draft.into_patch();
-                assert!(answer.is_ok() || patch.is_empty(), "what is refused changes nothing");
+                assert!(answer.is_ok() || patch.is_empty(), "a rejected command must not change the key");
                 self.accept(key, patch);
                 answer
             }

@@ -19,7 +19,7 @@ fn result(bytes: &[u8]) -> Result<Parsed, ProtocolError> {
 }
 
 fn error(bytes: &[u8]) -> String {
-    result(bytes).expect_err("is refused").to_string()
+    result(bytes).expect_err("the input should be rejected").to_string()
 }
 
 #[test]

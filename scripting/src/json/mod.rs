@@ -1,4 +1,4 @@
-//! The library `cjson`: JSON as Lua CJSON 2.1 reads and writes it.
+//! The `cjson` library: JSON encoding and decoding, compatible with Lua CJSON 2.1.
 
 mod read;
 mod write;
@@ -10,15 +10,16 @@ use mlua::{Lua, Table, Value};
 
 use crate::native::{Arguments, Failure, add, lossy};
 
-/// How deep data may nest, whatever is set. Redis's limit is Lua's stack.
+/// Maximum nesting depth, regardless of the settings. Redis is limited by Lua's stack instead.
 const LEVELS_MAX: i64 = 2000;
 
-/// What scripts may set.
+/// The settings that a script can change.
 #[derive(Clone, Copy)]
 pub(crate) struct Settings {
-    /// Whether arrays with many holes are written as objects. They are an error otherwise.
+    /// Whether sparse arrays are encoded as objects. Otherwise they are an error.
     converts_sparse: bool,
-    /// An array is sparse if it has more than this many places for each item. Never if zero.
+    /// An array is sparse if its largest index exceeds its number of items times this ratio. 0 disables the
+    /// check.
     sparse_ratio: i64,
     /// Arrays up to this length are never sparse.
     sparse_safe: i64,
@@ -27,11 +28,11 @@ pub(crate) struct Settings {
     encode_invalid: Invalid,
     decodes_invalid: bool,
     digits: i64,
-    /// Means nothing here.
+    /// Accepted for compatibility; has no effect.
     keeps_buffer: bool,
 }
 
-/// What becomes of numbers that JSON does not have.
+/// How to encode NaN and infinity, which JSON cannot represent.
 #[derive(Clone, Copy, PartialEq)]
 enum Invalid {
     Error,
@@ -55,7 +56,7 @@ impl Default for Settings {
     }
 }
 
-/// The library, whose functions go by `settings`, and change them.
+/// Creates the library table. Its functions read and update `settings`.
 pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let with = |function: fn(&Arguments<'_>, &mut Settings) -> Result<Vec<Value>, Failure>| {
@@ -159,7 +160,7 @@ fn at_most(given: &Arguments<'_>, count: usize) -> Result<(), Failure> {
     if given.len() <= count { Ok(()) } else { Err(given.wrong(count + 1, "found too many arguments")) }
 }
 
-/// Changes a setting if its argument is given. Gives what it is now.
+/// Updates an integer setting if its argument is present. Returns the current value.
 fn integer(
     given: &Arguments<'_>,
     position: usize,

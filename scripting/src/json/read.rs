@@ -1,4 +1,4 @@
-//! JSON to values. A text ends at its first zero byte, as a text in C.
+//! Decodes JSON to Lua values. The input ends at its first NUL byte, like a C string.
 
 use mlua::{Lua, Value};
 
@@ -10,8 +10,9 @@ use crate::number;
 
 /// A number ends after this many bytes, which bounds the time for parsing it.
 const NUMBER_BYTES_MAX: usize = 64 << 10;
-/// The token for a failure of [`Work`] or [`Buffer`]. The script has ended then, and never sees this text.
-const STOPPED: &str = "the end of the script";
+/// The error text for a failure of [`Work`] or [`Buffer`]. The script has been stopped by then, and never
+/// sees this text.
+const STOPPED: &str = "the script was stopped";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, Failure> {
     if text.len() >= 2 && text.iter().take(2).any(|byte| *byte == 0) {
@@ -41,7 +42,7 @@ enum Token {
     Wrong(&'static str),
 }
 
-/// A token, and where it begins.
+/// A token and its start offset.
 type Found = (Token, usize);
 
 fn unexpected(expected: &str, (token, at): &Found) -> Failure {
@@ -94,7 +95,7 @@ impl<'a> Reader<'a> {
             b',' => Token::Comma,
             b':' => Token::Colon,
             0 => return (Token::End, at),
-            // An error in a text is told where it is.
+            // An error inside a string is reported at its own offset, not at the start of the string.
             b'"' => {
                 return self
                     .text_token()
@@ -133,7 +134,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether here is a number that only C knows: with `+`, zeros before it, hexadecimal, infinite.
+    /// Whether the input continues with a number that C accepts but JSON does not: one with a leading `+` or
+    /// leading zeros, a hexadecimal one, infinity or NaN.
     fn is_invalid_number(&self) -> bool {
         let rest = self.rest();
         let digits = rest.strip_prefix(b"-").unwrap_or(rest);
@@ -151,7 +153,7 @@ impl<'a> Reader<'a> {
         let mut text = Buffer::default();
         self.at += 1;
         loop {
-            // What needs no care is copied at once.
+            // Copy a run of unescaped bytes at once.
             let plain =
                 self.work.span(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0)).or(Err(STOPPED))?;
             text.extend(self.rest().get(..plain).unwrap_or_default()).or(Err(STOPPED))?;
@@ -185,7 +187,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The character of the `\uXXXX` here, or of two of them, in UTF-8; and the length of the escape.
+    /// Decodes the `\uXXXX` escape or surrogate pair at the current offset. Returns the character in UTF-8,
+    /// and the length of the escape.
     fn unicode(&self) -> Option<(Vec<u8>, usize)> {
         let unit = |at: usize| {
             let digits = self

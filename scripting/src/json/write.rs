@@ -1,4 +1,4 @@
-//! Values to JSON.
+//! Encodes Lua values as JSON.
 
 use mlua::{Table, Value};
 
@@ -53,14 +53,14 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The largest index, if all keys are whole numbers from 1 on.
+    /// The largest index, if all keys are positive integers.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>, Failure> {
         let (mut largest, mut items) = (0, 0_i64);
         for pair in table.pairs::<Value, Value>() {
             self.work.add(10)?;
             let index = match pair?.0 {
                 Value::Integer(index) => index,
-                // Larger than any integer, but whole.
+                // An integral value outside the range of Lua integers.
                 Value::Number(index) if index.fract() == 0.0 => number::to_integer(index),
                 _ => return Ok(None),
             };
@@ -146,7 +146,7 @@ impl Writer<'_> {
         self.out.push(b'"')?;
         let mut rest = text;
         loop {
-            // What needs no care is copied at once.
+            // Copy a run of bytes that need no escaping at once.
             let is_special = |byte: u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
             let plain = self.work.span(rest, |byte| !is_special(byte))?;
             let (copied, other) = rest.split_at(plain);

@@ -1,7 +1,7 @@
--- What scripts see. Runs once in each interpreter, before any script.
+-- Builds the global environment of scripts. Runs once in each interpreter, before any script.
 --
--- This file only selects and names what scripts get. Memory safety, read-only tables and all limits are enforced in C
--- (build/edits.rs) and in Rust. `host` has the functions written in Rust.
+-- This file only selects the functions that scripts can access. Memory safety, read-only tables and all limits are
+-- enforced in C (build/edits.rs) and in Rust. `host` holds the functions written in Rust.
 
 local host = ...
 
@@ -15,17 +15,17 @@ end
 
 local strict = freeze({ __index = missing })
 
--- The `_G` of scripts and functions, and what the code of a library sees instead while it is loaded.
+-- The `_G` of scripts and functions, and the restricted globals that a library sees while it is being loaded.
 local globals, library = setmetatable({}, strict), setmetatable({}, strict)
 
--- The environment of libraries, which shows one of those two. No script can get hold of it.
+-- The environment of libraries: a proxy for one of those two tables. Scripts cannot obtain a reference to it.
 local view = { __index = globals }
 local library_globals = freeze(setmetatable({}, view))
 
 local no_metamethods = freeze({})
 
-local function sealing(of)
-  return freeze(setmetatable(of, no_metamethods))
+local function read_only(object)
+  return freeze(setmetatable(object, no_metamethods))
 end
 
 -- Raises `text` as an error reply.
@@ -35,7 +35,7 @@ end
 
 ---------------------------------------------------------------------------------------------------- basic functions
 
--- Not among them: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all that reads or writes files.
+-- Omitted: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all functions that access files.
 for _, name in ipairs({
   "_VERSION", "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "rawset", "select",
   "setmetatable", "tonumber", "tostring", "type", "unpack", "xpcall",
@@ -47,38 +47,38 @@ globals._G = globals
 
 local function expect(kind, value, position, name)
   if type(value) ~= kind then
-    local given = type(value)
-    raise("bad argument #" .. position .. " to '" .. name .. "' (" .. kind .. " expected, got " .. given .. ")")
+    local actual = type(value)
+    raise("bad argument #" .. position .. " to '" .. name .. "' (" .. kind .. " expected, got " .. actual .. ")")
   end
 end
 
--- How much memory is used must not decide what a script does: it may be run again elsewhere.
+-- A script's behavior must not depend on memory usage, because it may be retried on another node.
 function globals.collectgarbage()
   return 0
 end
 
 globals.gcinfo = globals.collectgarbage
 
--- Redis's `pcall` gives the text of errors that are tables.
-local function text_of(problem)
-  if type(problem) == "table" then
-    local text = problem.err
+-- As in Redis, `pcall` returns the message of an error table instead of the table.
+local function text_of(raised)
+  if type(raised) == "table" then
+    local text = raised.err
     if type(text) == "string" or type(text) == "number" then
       return text
     end
   end
-  return problem
+  return raised
 end
 
-local function caught(is_done, ...)
-  if is_done then
+local function pcall_results(ok, ...)
+  if ok then
     return true, ...
   end
   return false, text_of((...))
 end
 
 function globals.pcall(...)
-  return caught(pcall(...))
+  return pcall_results(pcall(...))
 end
 
 local compile = host.compile
@@ -95,8 +95,8 @@ function globals.load(reader)
   expect("function", reader, 1, "load")
   local pieces, length = {}, 0
   while true do
-    local is_done, piece = pcall(reader)
-    if not is_done then
+    local ok, piece = pcall(reader)
+    if not ok then
       return nil, piece
     elseif piece == nil or piece == "" then
       return compile(concat(pieces))
@@ -125,29 +125,29 @@ end
 
 host.cjson.new = new_cjson
 
-globals.string = sealing(strings)
-globals.table = sealing(table)
-globals.math = sealing(math)
-globals.coroutine = sealing(coroutine)
-globals.os = sealing({ clock = host.clock })
-globals.bit = sealing(host.bit)
-globals.struct = sealing(host.struct)
-globals.cjson = sealing(host.cjson)
-globals.cmsgpack = sealing(host.cmsgpack)
-globals.redis = sealing(host.redis)
+globals.string = read_only(strings)
+globals.table = read_only(table)
+globals.math = read_only(math)
+globals.coroutine = read_only(coroutine)
+globals.os = read_only({ clock = host.clock })
+globals.bit = read_only(host.bit)
+globals.struct = read_only(host.struct)
+globals.cjson = read_only(host.cjson)
+globals.cmsgpack = read_only(host.cmsgpack)
+globals.redis = read_only(host.redis)
 globals.server = globals.redis
 
 ----------------------------------------------------------------------------------------------------------- functions
 
 local registered
 
--- Keys of named arguments are compared without case, as in Redis.
-local function named_arguments(given)
-  if type(given) ~= "table" then
+-- The keys of named arguments are case-insensitive, as in Redis.
+local function named_arguments(options)
+  if type(options) ~= "table" then
     fail("calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).")
   end
   local name, callback, description, flags = nil, nil, nil, {}
-  for key, value in next, given do
+  for key, value in next, options do
     local is_text = type(value) == "string" or type(value) == "number"
     if type(key) ~= "string" and type(key) ~= "number" then
       fail("named argument key given to redis.register_function is not a string")
@@ -217,43 +217,43 @@ freeze(globals)
 
 ------------------------------------------------------------------------------------------------------------- running
 
--- Gives an error the place where it happened.
-local function place(problem)
-  local source, line = host.place()
-  if type(problem) ~= "table" then
-    return { err = "ERR " .. tostring(problem), source = source, line = line }
+-- The error handler: adds the source location to an error.
+local function add_location(raised)
+  local source, line = host.location()
+  if type(raised) ~= "table" then
+    return { err = "ERR " .. tostring(raised), source = source, line = line }
   end
-  return { err = problem.err, source = source or problem.source, line = line or problem.line }
+  return { err = raised.err, source = source or raised.source, line = line or raised.line }
 end
 
--- Forgets the script before, which may have been stopped at any point.
+-- Clears the state of the previous script, which may have been stopped at any point.
 local function reset(keys, arguments)
   view.__index, registered = globals, nil
   overwrite(globals, "KEYS", keys)
   overwrite(globals, "ARGV", arguments)
 end
 
--- Runs a script. A tail call, so that no function from here lies below the script.
+-- Runs a script. This is a tail call, so that no sandbox function is on the stack below the script.
 local function run(script, keys, arguments)
   reset(keys, arguments)
-  return xpcall(script, place)
+  return xpcall(script, add_location)
 end
 
--- Runs the code of a library. Returns what it has registered.
+-- Runs the code of a library. Returns the functions that it has registered.
 local function load_library(code)
   reset()
   local functions = {}
   view.__index, registered = library, functions
-  local is_done, problem = pcall(code)
+  local ok, raised = pcall(code)
   view.__index, registered = globals, nil
-  return is_done, is_done and functions or problem
+  return ok, ok and functions or raised
 end
 
--- Runs one function of a library, whose code is run before: nothing lasts from one call to the next.
+-- Runs one function of a library. The library's code runs again first, so no state survives between calls.
 local function run_function(code, name, keys, arguments)
-  local is_done, functions = load_library(code)
-  if not is_done then
-    return false, place(functions)
+  local ok, functions = load_library(code)
+  if not ok then
+    return false, add_location(functions)
   end
   local found = functions[name]
   if not found then
@@ -262,7 +262,7 @@ local function run_function(code, name, keys, arguments)
   local callback = found.callback
   return xpcall(function()
     return callback(keys, arguments)
-  end, place)
+  end, add_location)
 end
 
 return {

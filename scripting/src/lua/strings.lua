@@ -1,7 +1,7 @@
 -- Replaces the functions of the `string` library that use patterns, and `string.rep`.
 --
--- Lua's matcher calls itself for each repetition of a pattern, and cannot be interrupted. The one in Rust gives the same
--- results. What calls functions of the script stays in Lua, so that errors pass through as they are.
+-- Lua's matcher recurses for each repetition in a pattern, and cannot be interrupted. The Rust matcher gives the same
+-- results. Code that calls back into the script stays in Lua, so that the script's errors propagate unchanged.
 
 local host = ...
 
@@ -20,7 +20,7 @@ local function text_of(name, position, value)
   raise("bad argument #" .. position .. " to '" .. name .. "' (string expected, got " .. type(value) .. ")")
 end
 
--- The captures of a match, or all of it if there are none.
+-- The captures of a match, or the whole match if there are none.
 local function captures_of(subject, begin, stop, ...)
   if not begin then
     return nil
@@ -56,7 +56,7 @@ function string.gsub(subject, pattern, by, count_max)
   count_max = tonumber(count_max) or #subject + 1
   local pieces, position, count = {}, 1, 0
   local is_anchored = sub(pattern, 1, 1) == "^"
-  -- Adds one match and what lies before it. Returns whether to go on.
+  -- Appends the text before a match, and the match's replacement. Returns whether to continue.
   local function add(begin, stop, ...)
     if not begin then
       return false

@@ -1,4 +1,4 @@
-//! `redis.*`: what commands get, and what becomes of replies.
+//! Tests of `redis.*`: how arguments, replies and errors are converted.
 
 use gyre_protocol::Reply;
 
@@ -132,7 +132,7 @@ fn a_reply_that_would_not_end_is_refused() {
     let too_large = Err("ERR the reply of the script is too large".to_string());
     assert_eq!(eval("local t = {} for i = 1, 60 do t = {t, t} end return t"), too_large);
     let problem = eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}").unwrap_err();
-    assert!(problem.contains("result of a script may take 256 MiB"), "{problem}");
+    assert!(problem.contains("result of the script exceed 256 MiB"), "{problem}");
 }
 
 #[test]

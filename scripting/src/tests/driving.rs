@@ -1,11 +1,11 @@
-//! The steps between a script and its caller.
+//! Tests of suspending, resuming and stopping scripts.
 
 use gyre_protocol::Reply;
 
 use crate::testing::{interpreter, run, script};
 use crate::{Call, Code, Input, LogLevel, Source, Step};
 
-/// A place from which a script calls a command, and what it returns then.
+/// Scripts that call a command from different contexts, and return its reply.
 const PLACES: &[&str] = &[
     "return redis.call('get')",
     "local done, reply = pcall(redis.call, 'get') return reply",

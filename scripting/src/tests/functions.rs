@@ -1,4 +1,4 @@
-//! Libraries and their functions.
+//! Tests of function libraries (`FUNCTION LOAD` and `FCALL`).
 
 use gyre_protocol::Reply;
 
@@ -108,7 +108,7 @@ fn call(name: &str) -> Result<Reply, String> {
         |words: Vec<Vec<u8>>| if words == [b"bad"] { Reply::error("ERR bad") } else { Reply::simple("PONG") };
     let ended = run(interpreter(), call.clone(), answer);
     let again = run(ended.interpreter.unwrap(), call, answer);
-    assert_eq!(ended.result, again.result, "a call leaves nothing behind");
+    assert_eq!(ended.result, again.result, "no state may survive a call");
     ended.result
 }
 

@@ -1,4 +1,4 @@
-//! Scripts that try to end the process, or to take all of it.
+//! Tests with scripts that try to crash the process or exhaust its stack or memory.
 
 use gyre_protocol::Reply;
 use proptest::prelude::{prop_assert, proptest};

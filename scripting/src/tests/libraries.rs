@@ -1,4 +1,5 @@
-//! `cjson`, `cmsgpack`, `struct`, `bit` and patterns: what Redis 7.0.15 answers to the same, and properties.
+//! Tests of `cjson`, `cmsgpack`, `struct`, `bit` and patterns: results recorded from Redis 7.0.15, and
+//! property tests.
 
 use gyre_protocol::Reply;
 use mlua::Lua;
@@ -72,7 +73,7 @@ fn settings_of_cjson_end_with_the_script() {
     assert_eq!(next.result, Ok(Reply::text("1.23456")));
 }
 
-/// Code for a value that survives both encoders.
+/// Lua source for a value that both encoders can round-trip.
 fn values() -> impl Strategy<Value = String> {
     let leaf = prop_oneof![
         any::<i32>().prop_map(|number| number.to_string()),
@@ -123,7 +124,7 @@ proptest! {
 
     #[test]
     fn patterns_match_as_in_lua(subject in "[ab1 (]{0,12}", pattern in r"(\^)?(\(?(\[\^?[ab%d]{1,2}\]|%[adsw1fbx]|[ab1.(]|\(\))[*+?-]?\)?){0,4}\$?", by in "[a%01]{0,3}", init in -3_i32..5) {
-        // What Lua's own matcher gives, errors without their places.
+        // The expected results come from Lua's built-in matcher. Source locations are removed from errors.
         let code = "
             local subject, pattern, by, init = ...
             local out = {}

@@ -1,4 +1,4 @@
-//! All memory that a script causes counts against its limits and against the node's budget.
+//! All memory allocated for a script counts against its limits and against the node's budget.
 
 use std::sync::Arc;
 
@@ -115,7 +115,7 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
     let call = Call { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
     let idle = run(drawing_on(&budget), call, |_| Reply::Null).interpreter.unwrap();
     assert_eq!(budget.used_bytes(), 0);
-    // A running script reserves the whole heap, so this shows what the interpreter has kept.
+    // A running script reserves the whole heap, so this measures what the interpreter has retained.
     let _running = until_call(idle.begin(script("redis.call('wait')")));
     assert!(budget.used_bytes() < MIB, "{}", budget.used_bytes());
 }

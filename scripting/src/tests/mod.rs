@@ -1,4 +1,4 @@
-//! What scripts may rely on, and what they must not get at.
+//! Tests of the script API, the sandbox and the resource limits.
 
 mod commands;
 mod driving;

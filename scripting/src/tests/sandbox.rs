@@ -1,4 +1,4 @@
-//! What scripts cannot change, and what is not there.
+//! Tests that scripts cannot modify shared state or reach unsafe functions.
 
 use gyre_protocol::Reply;
 
@@ -96,7 +96,8 @@ fn bytecode_is_refused() {
 
 #[test]
 fn names_of_chunks_outlive_their_parser() {
-    // CVE-2025-49844: the collector frees the name while the parser still uses it. Ours is always the same one.
+    // CVE-2025-49844: the collector frees the chunk name while the parser still uses it. Gyre ignores the
+    // name that a script passes, and uses a fixed one.
     assert_eq!(
         text("return select(2, loadstring('error', 'a name'))"),
         "user_script:1: '=' expected near '<eof>'"

@@ -32,7 +32,7 @@ fn pauses_until_done(running: &mut Running, input: impl Fn() -> Input) -> (usize
             return (pauses, ended.result);
         }
     }
-    panic!("the script does not end");
+    panic!("the script did not finish");
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_few_instructions_that_do_much_work_pause() {
         "loadstring(s)",
         "pcall(error, s)",
     ];
-    // One script for all, because the setup takes longer than the operations.
+    // Use one script for all operations, because the setup takes longer than they do.
     let loops =
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
     let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
