@@ -9,7 +9,7 @@
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "a program for people, over its own numbers"
+    reason = "a measurement tool with no untrusted input"
 )]
 
 #[path = "../tests/gossip/world.rs"]
@@ -131,14 +131,14 @@ fn loss(plan: &Plan, world: &mut World) {
         let downs = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
             "loss {percent} %, {} s: {downs} false suspicions; bytes per node and second {} (busiest node {}), \
-             longest message {}; {:.1} us of processor per node and second",
+             longest message {}; {:.1} us of CPU per node and second",
             plan.loss_s,
             per_s(sum / plan.nodes as u64),
             per_s(most),
             world.longest_message,
             real_s * 1e6 / (plan.loss_s as f64 * plan.nodes as f64),
         );
-        println!("  phi now, of all pairs: {}", quantiles(phis(world)));
+        println!("  current phi of all pairs: {}", quantiles(phis(world)));
     }
     world.loss_per_mille = 0;
     world.run_for(plan.settle_s * 1_000);
@@ -162,13 +162,13 @@ fn spread(plan: &Plan, first: &mut World) {
             let node = world.any();
             let change = world.change(node);
             world.run_for(plan.change_s * 1_000);
-            let spread = world.spread_us(change).expect("everyone has it by now");
+            let spread = world.spread_us(change).expect("the change has reached all nodes");
             halves.push(spread[spread.len() / 2] as f64 / 1e6);
             lasts.push(spread[spread.len() - 1] as f64 / 1e6);
         }
     });
-    println!("rounds until half have a change: {}", quantiles(halves));
-    println!("rounds until all have a change: {}", quantiles(lasts));
+    println!("rounds until a change reaches half of the nodes: {}", quantiles(halves));
+    println!("rounds until a change reaches all nodes: {}", quantiles(lasts));
 }
 
 /// Measures the seconds until all nodes have detected a crash, without message loss.
@@ -179,7 +179,7 @@ fn crashes(plan: &Plan, first: &mut World) {
         noticed.extend(times);
         missed += unseen;
     });
-    println!("seconds until a crash is noticed, over observers: {}; {missed} never", quantiles(noticed));
+    println!("seconds to detect a crash, per observer: {}; {missed} undetected", quantiles(noticed));
 }
 
 /// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
@@ -199,7 +199,7 @@ fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
     world.run_for(plan.crash_s * 1_000);
     let downs: Vec<_> = world.verdicts.iter().filter(|verdict| !verdict.is_up).collect();
     let wrong = downs.iter().filter(|verdict| !dead.contains(&verdict.peer)).count();
-    assert_eq!(wrong, 0, "nobody else is suspected");
+    assert_eq!(wrong, 0, "no live node is suspected");
     let times: Vec<f64> = downs.iter().map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6).collect();
     let missed = dead.len() * (plan.nodes - dead.len()) - times.len();
     (times, missed)
@@ -229,7 +229,7 @@ fn thresholds(plan: &Plan) {
             times.extend(downs.map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6));
         }
         println!(
-            "threshold {phi_threshold}: false suspicions in {} s at {:?} % loss {counts:?}; crash noticed {}",
+            "threshold {phi_threshold}: false suspicions in {} s at {:?} % loss {counts:?}; crash detection {}",
             plan.loss_s,
             plan.losses,
             quantiles(times)

@@ -12,7 +12,7 @@
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::cast_precision_loss,
-    reason = "figures for people"
+    reason = "a measurement tool with no untrusted input"
 )]
 
 use std::collections::VecDeque;
@@ -222,7 +222,7 @@ fn main() {
     // portions.
     let sample = Shape { portions: 0.0, in_range: keys as f64 / SAMPLE_SLOTS as f64 };
     measure(keys, sampled_key, &sampled_slots(), sample);
-    println!("\n| of 1,000,000,000 keys differ | bytes by the model | for each row that differs |");
+    println!("\n| differing keys of 1,000,000,000 | predicted bytes | per differing row |");
     println!("|---|---|---|");
     for share in [0.0, 1e-5, 1e-3, 0.1] {
         let (keys, differ) = (1e9, 1e9 * share);
@@ -236,9 +236,9 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
     let mut pair = Pair::new(keys, key);
     let started = Instant::now();
     assert_eq!(pair.sums()[0], pair.sums()[1]);
-    println!("hashing took {:.1} s for both", started.elapsed().as_secs_f64());
+    println!("hashing took {:.1} s for both nodes", started.elapsed().as_secs_f64());
     println!(
-        "| of {keys} keys differ | bytes | messages | keys listed | rows sent | rows sent / differ | model | s |"
+        "| differing keys of {keys} | bytes | messages | keys listed | rows sent | rows per differing key | model | s |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (round, per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {

@@ -171,7 +171,7 @@ impl Channels {
         }
     }
 
-    /// Subscribes `reader` to `name` if `is_on`, and unsubscribes it otherwise. Returns whether anything
+    /// Subscribes `subscriber` to `name` if `is_subscribed`, and unsubscribes it otherwise. Returns whether anything
     /// changed.
     pub fn change(&mut self, reader: Reader, kind: Kind, name: &[u8], is_on: bool) -> Result<bool, Full> {
         if is_on {
@@ -181,7 +181,7 @@ impl Channels {
         }
     }
 
-    /// The subscriptions of `reader`.
+    /// The subscriptions of `subscriber`.
     pub fn names_of(&self, reader: Reader, kind: Kind) -> Vec<Name> {
         self.own.names_of(reader, kind)
     }
@@ -233,7 +233,7 @@ impl Channels {
         self.own.count(kind, name) + self.others.count(&Topic::new(kind, name))
     }
 
-    /// Resyncs one worker's subscriptions to node `to`. `are_told` selects that worker's clients.
+    /// Resyncs one worker's subscriptions to node `to`. `is_on_worker` selects that worker's clients.
     ///
     /// `send` returns `false` if a step cannot be sent. The resync then stops, and `to` continues to treat
     /// this node's subscriptions as unknown and to forward every message to it.

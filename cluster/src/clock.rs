@@ -137,7 +137,7 @@ impl HybridClock {
     }
 
     fn stamp_from(&self, floor: Hlc) -> Hlc {
-        debug_assert!(self.is_settled(), "stamped by a wall clock that nobody has confirmed");
+        debug_assert!(self.is_settled(), "timestamp requested before the wall clock is trusted");
         self.advance(floor)
     }
 
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(clock.observe(Hlc::from_millis(9_500), wall), Ok(()));
         clock.follow(Hlc::ZERO);
         assert!(clock.observe(Hlc::from_millis(9_501), wall).is_err());
-        assert_eq!(clock.observe(Hlc::from_millis(9_400), wall), Ok(()), "it drags nobody");
+        assert_eq!(clock.observe(Hlc::from_millis(9_400), wall), Ok(()), "a past timestamp does not advance the clock");
         assert_eq!(clock.now(), Hlc::from_millis(9_500));
     }
 
@@ -284,7 +284,7 @@ mod tests {
         clock.raise_to(Hlc::from_millis(1_000));
         clock.set_settled(false);
         assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 1));
-        assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 2), "and marks are told apart");
+        assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 2), "successive marks differ");
         clock.set_settled(true);
         assert_eq!(clock.mark(UnixMillis(2_000)), Hlc::from_millis(2_000));
         assert!(clock.stamp(UnixMillis(2_000)) > Hlc::from_millis(2_000));

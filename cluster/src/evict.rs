@@ -157,7 +157,7 @@ struct Round {
 }
 
 impl Evictor {
-    /// Returns the next step, if one is due. `written` is [`gyre_storage::Store::bytes_written`]; `led`
+    /// Returns the next step, if one is due. `written` is [`gyre_storage::Store::bytes_written`]; `primary_slots`
     /// returns the slots for which this node is the primary.
     pub fn step(
         &mut self,
@@ -279,7 +279,7 @@ impl Round {
             self.freed += if goes { sample.bytes } else { 0 };
             goes
         });
-        // If a large key is evicted anyway, smaller ones can be spared.
+        // If a large key is evicted anyway, smaller ones can be kept.
         samples.reverse();
         samples.retain(|sample| {
             let stays = self.freed - sample.bytes >= share;

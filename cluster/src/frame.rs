@@ -75,20 +75,20 @@ impl Default for FrameLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// A frame exceeds [`FRAME_BYTES_MAX`].
-    #[error("a frame of {bytes} bytes is longer than {FRAME_BYTES_MAX}")]
+    #[error("a frame of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX} bytes")]
     FrameTooLong {
         /// The payload's announced length.
         bytes: usize,
     },
     /// A message exceeds the link's size limit.
-    #[error("a message of {bytes} bytes is longer than {allowed}")]
+    #[error("a message of {bytes} bytes exceeds the limit of {allowed} bytes")]
     MessageTooLong {
         bytes: u64,
         /// The limit, in bytes.
         allowed: usize,
     },
     /// The open chunked messages exceed the link's limit on their number or total size.
-    #[error("the peer has too many or too large messages open at once")]
+    #[error("the peer's unfinished chunked messages exceed the limit on their number or size")]
     TooMuchOpen,
     /// Invalid flags or an invalid chunk.
     #[error("malformed frame: {what}")]
@@ -145,7 +145,7 @@ impl FrameWriter {
     /// chunks](FrameWriter::is_long).
     pub fn message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
-        debug_assert!(!FrameWriter::is_long(total), "a long message goes in chunks");
+        debug_assert!(!FrameWriter::is_long(total), "a message larger than one frame must be chunked");
         outbox.reserve(FRAME_HEAD_BYTES + total);
         head(total, kind, 0, hlc, outbox);
         parts.iter().for_each(|part| outbox.extend_from_slice(part));
@@ -303,7 +303,7 @@ impl Reassembler {
     }
 
     fn chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<Incoming<'a>>, FrameError> {
-        const SHORT: FrameError = FrameError::Malformed { what: "a chunk shorter than its head" };
+        const SHORT: FrameError = FrameError::Malformed { what: "a chunk shorter than its header" };
         let (stream, rest) = frame.payload.split_first_chunk().ok_or(SHORT)?;
         let stream = u32::from_le_bytes(*stream);
         let found = self.open.iter().position(|open| open.stream == stream);
@@ -348,7 +348,7 @@ impl OpenMessage {
     fn extend(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
         let length = self.bytes.len() + bytes.len();
         if kind != self.kind || bytes.is_empty() || length > self.total {
-            return Err(FrameError::Malformed { what: "a chunk that does not fit its message" });
+            return Err(FrameError::Malformed { what: "a chunk that does not match its message" });
         }
         if length > self.bytes.capacity() {
             let is_much = self.total / ARRIVED_PART <= length;

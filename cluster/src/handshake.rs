@@ -147,8 +147,8 @@ pub enum HandshakeError {
     /// Another process with this node ID is already in the cluster or started earlier. This process must
     /// exit.
     #[error(
-        "another process runs as node {id}, and was there before this one: this data directory is a copy of its. To try a \
-         backup, start it with --new-cluster; it is a cluster of its own then"
+        "another process runs as node {id} and started before this one, so this data directory is a copy. To test a \
+         backup, start this node with --new-cluster, which creates a separate cluster"
     )]
     Taken {
         /// The shared node ID.
@@ -156,7 +156,7 @@ pub enum HandshakeError {
     },
     /// The remote end is a later process with this node's ID. It has been told to exit.
     #[error(
-        "a second process of this node, {id}, is told to end: its data directory is a copy of this one's"
+        "rejected a second process with this node's ID {id} and told it to exit: it runs on a copy of this data directory"
     )]
     Twin {
         /// The shared node ID.
@@ -164,7 +164,7 @@ pub enum HandshakeError {
     },
     /// The remote end is a client port.
     #[error(
-        "that is a port for clients; peers have one of their own, 10000 higher unless `peer-port` is set"
+        "that is a port for clients; use the peer port, which is 10000 higher unless `peer-port` is set"
     )]
     ClientPort,
     /// The input is not a handshake message, or is out of sequence.
@@ -248,7 +248,7 @@ impl Handshake {
     }
 
     /// Processes `input`, which must start after the bytes that the previous call consumed, and appends
-    /// replies to `out`. `heard` returns the latest known incarnation of a node, or 0 if none.
+    /// replies to `out`. `known_incarnation` returns the latest known incarnation of a node, or 0 if none.
     ///
     /// # Errors
     /// [`HandshakeError`]: send the contents of `out` and close the connection. Every later call also fails.
@@ -490,7 +490,7 @@ impl Introduction {
 }
 
 fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
-    debug_assert!(HEAD_BYTES + payload.len() <= HANDSHAKE_BYTES_MAX, "every message fits the bound");
+    debug_assert!(HEAD_BYTES + payload.len() <= HANDSHAKE_BYTES_MAX, "a handshake message exceeds the size limit");
     out.extend_from_slice(&MAGIC);
     out.push(kind);
     // At most HANDSHAKE_BYTES_MAX.

@@ -51,7 +51,7 @@ impl KeyBuf {
         KeyBuf { db: key.db, position: key.position, bytes, extent }
     }
 
-    /// Sets the projection to the element IDs in `places`, or to the whole record for `None`.
+    /// Sets the projection to the element IDs in `element_ids`, or to the whole record for `None`.
     pub(crate) fn narrow(&mut self, places: Option<Vec<u8>>) {
         self.extent = places.map_or(ExtentBuf::Whole, |places| ExtentBuf::Places(places.into()));
     }

@@ -5,7 +5,7 @@ use histogram::{Config, Histogram};
 /// Four buckets per power of two, up to 2^32 microseconds.
 const SHAPE: Config = match Config::new(2, 32) {
     Ok(shape) => shape,
-    Err(_) => panic!("the greatest value must be above the number of buckets for each doubling"),
+    Err(_) => panic!("the histogram's maximum power must exceed its grouping power"),
 };
 /// Sample count at which all buckets are halved. The estimate covers roughly the last two windows.
 const WINDOW: u64 = 4_096;
@@ -33,14 +33,14 @@ impl Default for Latency {
 impl Latency {
     /// Records a reply that took `micros` microseconds.
     pub fn record(&mut self, micros: u64) {
-        self.recent.increment(micros.min(u64::from(u32::MAX))).expect("the histogram holds all of u32");
+        self.recent.increment(micros.min(u64::from(u32::MAX))).expect("the histogram covers the range of u32");
         self.total += 1;
         if self.total >= WINDOW {
             self.recent.as_mut_slice().iter_mut().for_each(|count| *count /= 2);
             self.total = self.recent.as_slice().iter().sum();
         }
         if self.total.is_multiple_of(REFRESH) {
-            let bucket = self.recent.quantile_bucket(0.99).expect("a share is from 0 to 1");
+            let bucket = self.recent.quantile_bucket(0.99).expect("the quantile is between 0 and 1");
             self.p99 = bucket.filter(|_| self.total >= SAMPLES_MIN).map(|bucket| bucket.end() + 1);
         }
     }

@@ -168,7 +168,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Creates a quorum that needs `needed` of the replicas in the bitmask `places`. If there are fewer, it
+    /// Creates a quorum that needs `needed` of the replicas in the bitmask `mask`. If there are fewer, it
     /// is lost from the start.
     #[must_use]
     pub fn of(places: u8, needed: usize) -> Quorum {

@@ -48,7 +48,7 @@ impl fmt::Debug for NodeId {
 
 /// The string is not a valid node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a node id is 16 hex digits, not all zero, or the 40 that a node shows")]
+#[error("a node ID must be 16 hex digits, not all zero, or the 40-digit form that a node displays")]
 pub struct InvalidNodeId;
 
 impl FromStr for NodeId {

@@ -48,7 +48,7 @@ pub enum Outcome {
     /// A hint was replayed, and its target now holds this record. An absent record means that there was
     /// nothing to hand off.
     Replayed(Record),
-    /// Each node's reply to [`Coordinator::ask`](crate::coordinator::Coordinator::ask).
+    /// Each node's reply to [`Coordinator::send_rpc`](crate::coordinator::Coordinator::send_rpc).
     Told(Vec<(NodeId, Vec<u8>)>),
     /// The operation failed.
     Failed(Failure),
@@ -76,8 +76,8 @@ pub enum Failure {
     },
     /// Too many replicas have full disks. Nothing was sent. Reads and deletions still work.
     #[error(
-        "MISCONF the disk is full: needed {needed} with room {taking}. Reads and deletions go on, writes return with the space \
-         (disk-reserve)"
+        "MISCONF the disk is full: needed {needed} replicas with free space, found {taking}. Reads and deletions still work. \
+         Writes resume when space is freed (see disk-reserve)"
     )]
     DiskFull {
         /// Number of replicas that must accept the write.
@@ -94,15 +94,15 @@ pub enum Failure {
         acked: usize,
     },
     /// The node has just started and has not yet checked its clock against its peers. Nothing was sent.
-    #[error("UNAVAILABLE this node compares its clock with the others' first")]
+    #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
     ClockUnsettled,
     /// The key holds a large collection that is not in memory, and the reader [chose not to
-    /// wait](gyre_storage::Extent::Ready) for it.
+    /// wait](gyre_storage::Projection::WholeIfReady) for it.
     #[error("ERR the collection is large and not in memory")]
     Large,
     /// No replica was ready to act as primary for a read-modify-write, because a node has just started or
     /// failed, or the ring is changing. Nothing was done.
-    #[error("UNAVAILABLE no replica is ready to lead this yet, try again")]
+    #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
     NobodyLeads,
     /// An interrupted transaction on the key is in doubt, and too few of its acceptors are reachable. Nothing
     /// was done.

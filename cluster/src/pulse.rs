@@ -55,11 +55,11 @@ mod tests {
     fn silence_counts_only_from_when_something_was_due() {
         let mut pulse = Pulse::default();
         pulse.moved(MonoMicros(MS));
-        assert!(!pulse.must_ask(MonoMicros(50 * MS)), "it has just moved");
+        assert!(!pulse.must_ask(MonoMicros(50 * MS)), "the link has just made progress");
         let hour = MonoMicros(3_600_000 * MS);
-        assert_eq!(pulse.stalled_since(), None, "nobody has waited for anything");
+        assert_eq!(pulse.stalled_since(), None, "no caller has waited for the peer");
         assert!(pulse.must_ask(hour));
-        assert!(pulse.must_ask(hour + QUIET_MAX), "a question may be lost");
+        assert!(pulse.must_ask(hour + QUIET_MAX), "the Ping is resent, because it may be lost");
         assert_eq!(pulse.stalled_since(), Some(hour));
         pulse.moved(hour + QUIET_MAX);
         assert_eq!(pulse.stalled_since(), None);

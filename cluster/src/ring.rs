@@ -334,7 +334,7 @@ impl Ring {
         number
     }
 
-    /// Computes the preference list of `slot`: the first clockwise node of each of `racks_wanted` distinct
+    /// Computes the preference list of `slot`: the first clockwise node of each of `racks_needed` distinct
     /// racks, then the skipped and following nodes in clockwise order.
     fn list(&self, slot: Slot, racks: &[u32], racks_wanted: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut passed) = (Vec::new(), Vec::new(), Vec::new());

@@ -84,7 +84,7 @@ mod tests {
         copy.begin(70);
         copy.begin(900);
         assert!(original.current() > before && copy.knows(before) && original.knows(before));
-        assert!(!copy.knows(original.current()), "it was started less often, or as often, or more often");
+        assert!(!copy.knows(original.current()), "the copy does not know it, although the copy has had more starts");
         assert!(!original.knows(copy.current()));
         assert!(original.knows(original.current()) && original.knows(0));
     }

@@ -12,7 +12,7 @@
 //! ([`crate::clock`]).
 //!
 //! The caller calls [`step`](Sweeper::step) after [`wait`](Sweeper::wait) has elapsed, and reports the result
-//! of each step with [`swept`](Sweeper::swept).
+//! of each step with [`on_step_done`](Sweeper::on_step_done).
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const REST_LIMIT: Duration = Duration::from_secs(1);
 /// Polling interval while a step is running.
 const WAIT_RUNNING: Duration = Duration::from_secs(1);
 
-/// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with [`Sweeper::swept`].
+/// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with [`Sweeper::on_step_done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sweep {
     pub pass: SweepPass,
@@ -71,7 +71,7 @@ pub struct Sweeper {
 enum Phase {
     /// Waiting for the next pass.
     Idle { until: MonoMicros },
-    /// Between two steps of the pass that began at `begun`.
+    /// Between two steps of the pass that began at `started_at`.
     Resting { until: MonoMicros, begun: MonoMicros, pass: SweepPass },
     /// A step is running.
     Running { begun: MonoMicros, deadline: UnixMillis },
@@ -106,7 +106,7 @@ impl Sweeper {
         Some(Sweep { pass, until, limit: STEP_ENTRIES })
     }
 
-    /// Reports the `result` of a step, or `None` if it failed, and the time that it `took`.
+    /// Reports the `result` of a step, or `None` if it failed, and its duration.
     pub fn swept(&mut self, now: MonoMicros, took: Duration, result: Option<SweepStep>) {
         let Phase::Running { begun, deadline } = self.phase else { return };
         let next_pass = Phase::Idle { until: (begun + self.interval).max(now) };
@@ -139,7 +139,7 @@ impl Sweeper {
     }
 }
 
-/// The pause after a step of duration `took`, at a lag of `lag_ms`.
+/// The pause after a step of duration `elapsed`, at a lag of `lag_ms`.
 fn rest(took: Duration, lag_ms: u64) -> Duration {
     let lag = Duration::from_millis(lag_ms).min(LAG_MAX);
     let share = 1.0 - lag.as_secs_f64() / LAG_MAX.as_secs_f64();
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!((sweep.until, sweep.limit), (UnixMillis(1_009_500), STEP_ENTRIES));
         assert_eq!(sweeper.step(at(12_000)), None, "one step at a time");
         sweeper.swept(at(12_000).mono, Duration::from_secs(2), result(9_000, false));
-        assert_eq!(sweeper.wait(at(12_000).mono), Duration::from_secs(8), "intervals are of beginnings");
+        assert_eq!(sweeper.wait(at(12_000).mono), Duration::from_secs(8), "the interval is measured between the starts of passes");
         assert!(sweeper.step(at(20_000)).is_some());
         let SweepStatus { due, swept, bytes_freed, lag_ms } = sweeper.status();
         assert_eq!((due, swept, bytes_freed, lag_ms), (10, 8, 100, 0));

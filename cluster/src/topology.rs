@@ -104,7 +104,7 @@ pub enum TopologyError {
         theirs: u128,
     },
     /// The cluster IDs match, but the names differ.
-    #[error("the peer's cluster is named {theirs:?}, ours {ours:?}")]
+    #[error("the peer's cluster is named {theirs:?}, but this node's is named {ours:?}")]
     OtherName {
         /// This node's cluster name.
         ours: String,
@@ -115,7 +115,7 @@ pub enum TopologyError {
     #[error("a cluster has at most {MEMBERS_MAX} members")]
     TooManyMembers,
     /// A node requested admission under the ID of a member that has left.
-    #[error("node {id} was a member and has left; a node that comes back needs a new id")]
+    #[error("node {id} has left the cluster; it needs a new node ID to rejoin")]
     IdTaken {
         /// The node ID.
         id: NodeId,
@@ -127,7 +127,7 @@ pub enum TopologyError {
         id: NodeId,
     },
     /// The member's entry has a field that is out of bounds.
-    #[error("node {id} describes itself with values out of bounds")]
+    #[error("the topology entry of node {id} has a field that is out of range")]
     InvalidMember {
         /// The node ID.
         id: NodeId,
@@ -136,7 +136,7 @@ pub enum TopologyError {
     #[error("malformed topology")]
     Malformed,
     /// The topology has a format that this version of Gyre does not support.
-    #[error("topology format {found} is not supported, only {FORMAT}")]
+    #[error("unsupported topology format {found}; this version supports only format {FORMAT}")]
     UnsupportedFormat {
         /// The format found.
         found: u8,
@@ -263,7 +263,7 @@ impl Topology {
         Ok(changed)
     }
 
-    /// Raises the flush version of database `db` to `horizon`. Returns whether it changed.
+    /// Raises the flush version of database `db` to `flush_version`. Returns whether it changed.
     pub fn raise_horizon(&mut self, db: u8, horizon: Version) -> bool {
         let is_behind = self.horizon(db) < horizon;
         if is_behind {
@@ -272,7 +272,7 @@ impl Topology {
         is_behind
     }
 
-    /// Raises the flush version of each of `databases` to `horizon`.
+    /// Raises the flush version of each of `databases` to `flush_version`.
     pub fn raise_horizons(&mut self, databases: Databases, horizon: Version) {
         for db in databases.iter() {
             self.raise_horizon(db, horizon);

@@ -21,7 +21,7 @@ pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
 const INVALIDATIONS_MAX: usize = 1 << 20;
 /// The number of entries is limited, which bounds the memory of names up to this length.
 const SHORT_NAME_BYTES: usize = 128;
-/// The limit on all longer names together. Beyond it, a client is told not to cache a key with such a name.
+/// The limit on all longer names together. Beyond it, clients may not cache keys with such names.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
 /// A sentinel version that is newer than any real one.
 pub const UNKNOWN: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
@@ -41,12 +41,12 @@ pub struct Outdated {
 }
 
 impl Outdated {
-    /// `reader` has read `key`, and must discard its value.
+    /// `client` has read `key`, and must discard its value.
     pub fn key(reader: Reader, key: Vec<u8>) -> Outdated {
         Outdated { reader, key: Some(key.into()), broadcast_db: None }
     }
 
-    /// `reader` must discard all cached values.
+    /// `client` must discard all cached values.
     pub fn all(reader: Reader) -> Outdated {
         Outdated { reader, key: None, broadcast_db: None }
     }
@@ -113,7 +113,7 @@ impl Copies {
         self.prefixes.values().flatten().collect::<BTreeSet<_>>().len()
     }
 
-    /// Replaces the `BCAST` prefixes of `reader` with `prefixes`.
+    /// Replaces the `BCAST` prefixes of `client` with `prefixes`.
     pub fn listen(&mut self, reader: Reader, prefixes: Vec<Vec<u8>>) {
         if prefixes.is_empty() {
             self.prefixes.remove(&reader);
@@ -127,7 +127,7 @@ impl Copies {
         self.is_informed
     }
 
-    /// Registers the start of a read of `key` by `reader`. A call to [`Copies::read`] must follow.
+    /// Registers the start of a read of `key` by `client`. A call to [`TrackingTable::finish_read`] must follow.
     ///
     /// If the table already has `copies_max` entries, another entry is evicted and its invalidation is
     /// returned.
@@ -189,7 +189,7 @@ impl Copies {
         outdated
     }
 
-    /// Calls [`Copies::changed`] for each of `changes`, and bounds the number of invalidations returned.
+    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the number of invalidations returned.
     pub fn changed_many<'a>(
         &mut self,
         changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
@@ -244,7 +244,7 @@ impl Copies {
         readers.into_iter().map(Outdated::all).collect()
     }
 
-    /// Sets the client's cached value for a key to `held`. Returns an invalidation for the previous value, if
+    /// Sets the client's cached value for a key to `cached`. Returns an invalidation for the previous value, if
     /// there was one.
     fn hold(&mut self, id: (u64, Reader), held: Option<Held>) -> Option<Outdated> {
         let copy = self.copies.get_mut(&id)?;
@@ -286,7 +286,7 @@ mod tests {
         copies
     }
 
-    /// Has `reader` read the record with timestamp `clock`, and runs `meanwhile` during the read.
+    /// Makes `client` read the record with timestamp `clock`, and runs `during_read` during the read.
     fn read(copies: &mut Copies, reader: u128, clock: u64, meanwhile: impl FnOnce(&mut Copies)) -> bool {
         copies.begin(KEY, Reader(reader), 100);
         meanwhile(copies);
@@ -314,7 +314,7 @@ mod tests {
         let has_changed =
             |clock| move |copies: &mut Copies| assert_eq!(copies.changed(KEY, version(clock)), []);
         assert!(!read(copies, 1, 5, has_changed(6)));
-        assert!(read(copies, 1, 6, has_changed(6)), "it is what was read");
+        assert!(read(copies, 1, 6, has_changed(6)), "the read has seen that write");
         assert!(!read(copies, 2, 6, |copies| assert_eq!(copies.outdate_all().len(), 2)));
         assert_eq!(copies.count(), (0, 0));
         // One read starts before the write, and finishes after a second read has started.

@@ -119,7 +119,7 @@ pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
 
 /// Appends an item count of at most 65,535. Callers enforce lower limits.
 pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
-    let count = u16::try_from(count).expect("lists and texts are bounded where they are made");
+    let count = u16::try_from(count).expect("callers limit the length of lists and strings");
     out.extend_from_slice(&count.to_le_bytes());
 }
 

@@ -121,7 +121,7 @@ impl Others {
         self.all_patterns().map(|(pattern, ..)| Name::clone(pattern))
     }
 
-    /// Adds the nodes that have matching subscribers, and their subscriber counts, to `audience`.
+    /// Adds the nodes that have matching subscribers, and their subscriber counts, to `recipients`.
     pub(super) fn add_to(&self, audience: &mut Audience, kind: Kind, channel: &[u8]) {
         let topic = Topic::new(kind, channel);
         let mut add = |(node, count)| {

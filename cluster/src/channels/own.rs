@@ -105,7 +105,7 @@ mod tests {
         let (mut own, reader) = (Own::default(), Reader(1));
         let long = vec![b'x'; BYTES_MAX / 2];
         assert_eq!(own.subscribe(reader, Kind::Channel, &long), Ok(true));
-        assert_eq!(own.subscribe(reader, Kind::Channel, &long), Ok(false), "it has it already");
+        assert_eq!(own.subscribe(reader, Kind::Channel, &long), Ok(false), "already subscribed");
         assert_eq!(own.subscribe(Reader(2), Kind::Pattern, &long), Err(Full));
         assert_eq!(own.names_of(Reader(2), Kind::Pattern), []);
         assert!(own.unsubscribe(reader, Kind::Channel, &long));

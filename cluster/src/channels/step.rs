@@ -10,7 +10,7 @@ use crate::wire::{Malformed, Reader, put_varint};
 pub enum Step<'a> {
     /// Starts a resync: discard all earlier announcements on this link.
     Anew,
-    /// The sending worker's subscriber count for `topic` has changed by `change`.
+    /// The sending worker's subscriber count for `topic` has changed by `delta`.
     Listen { topic: Topic, change: i32 },
     /// Ends a resync: `worker`, one of `workers`, has announced everything that the ring of `epoch` requires.
     Complete { epoch: u64, worker: u16, workers: u16 },

@@ -168,7 +168,7 @@ impl Bench {
                     });
                     assert!(
                         !is_settled || audience.contains(listening),
-                        "{here:?} forgets {listening:?} of {name}"
+                        "{here:?} does not route {name} to {listening:?}"
                     );
                 }
             }
@@ -289,7 +289,7 @@ fn who_cannot_be_told_everything_gets_everything() {
             has_room
         },
     );
-    assert!(other.audience(Kind::Channel, b"nobody listens").nodes.contains(&NodeId(1)));
+    assert!(other.audience(Kind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
     one.introduce(
         NodeId(2),
         (0, 1),
@@ -299,6 +299,6 @@ fn who_cannot_be_told_everything_gets_everything() {
             true
         },
     );
-    assert!(!other.audience(Kind::Channel, b"nobody listens").nodes.contains(&NodeId(1)));
+    assert!(!other.audience(Kind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
     assert_eq!((other.patterns(), one.patterns()), (4, 4));
 }

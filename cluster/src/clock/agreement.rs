@@ -180,7 +180,7 @@ impl Agreement {
         peers
     }
 
-    /// Records the reply from `peer` to a probe sent at `asked_at`. The reply arrived at `now` with `reading`
+    /// Records the reply from `peer` to a probe sent at `sent_at`. The reply arrived at `now` with `reading`
     /// and the timestamp `hlc`.
     pub fn answered(
         &mut self,

@@ -34,7 +34,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Creates a sample from a reply received at `now` to a probe sent at `asked_at`.
+    /// Creates a sample from a reply received at `now` to a probe sent at `sent_at`.
     pub(super) fn new(asked_at: MonoMicros, now: MonoMicros, reading: ClockReading, hlc: Hlc) -> Sample {
         let half = now.micros_since(asked_at) / 2;
         let middle = signed(asked_at.0.saturating_add(half));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     /// A sample from a peer whose wall clock is `offset` ahead of the local monotonic clock. The probe takes
-    /// `there` microseconds, and the reply takes `back`.
+    /// `request_us` microseconds, and the reply takes `reply_us`.
     fn measured(asked: u64, there: u64, back: u64, offset: u64) -> Sample {
         let reading = ClockReading { wall_us: asked + there + offset, time_us: None };
         Sample::new(at(asked), at(asked + there + back), reading, Hlc::ZERO)

@@ -78,18 +78,18 @@ impl Agenda {
         self.0.values().copied().min().unwrap_or(MonoMicros(u64::MAX))
     }
 
-    /// Reschedules `part`, which ran at `now`, for `at`.
+    /// Reschedules `task`, which ran at `now`, for `deadline`.
     pub(super) fn again(&mut self, part: Part, at: MonoMicros, now: MonoMicros) {
         self.0.insert(part, at.max(now + AGAIN_MIN));
     }
 
-    /// Schedules `part` for `at`, unless it is already due earlier.
+    /// Schedules `task` for `deadline`, unless it is already due earlier.
     pub(super) fn at(&mut self, part: Part, at: MonoMicros) {
         let due = self.0.entry(part).or_insert(at);
         *due = at.min(*due);
     }
 
-    /// Schedules `part` after a short batching delay, since more input for it may follow.
+    /// Schedules `task` after a short batching delay, since more input for it may follow.
     pub(super) fn soon(&mut self, part: Part, now: MonoMicros) {
         self.at(part, now + TOGETHER);
     }

@@ -196,7 +196,7 @@ pub enum Effect {
     },
     /// Notify every coordinator whether the peer has free disk space.
     Room { peer: NodeId, has_room: bool },
-    /// Notify every coordinator of the targets for which `keeper`, possibly this node, now holds hints.
+    /// Notify every coordinator of the targets for which `holder`, possibly this node, now holds hints.
     Kept { keeper: NodeId, kept_for: KeptFor },
     /// Connect to a node that is not yet in any topology document. Emitted repeatedly.
     Dial {

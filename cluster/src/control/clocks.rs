@@ -94,7 +94,7 @@ impl Control {
         }
     }
 
-    /// Compares clocks and applies the result, also to `here`, so that later tasks see the corrected time.
+    /// Compares clocks and applies the result, also to `context`, so that later tasks see the corrected time.
     /// Does nothing before bootstrap.
     pub(super) fn compare_clocks(&mut self, here: &mut Here, effects: &mut Vec<Effect>) {
         let Some(topology) = &self.topology else { return };

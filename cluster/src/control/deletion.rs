@@ -73,14 +73,14 @@ impl Control {
         let now = here.now.mono;
         match (done, &mut self.purge) {
             (Done::HorizonsRaised(result), Some(purge)) => {
-                let is_stored = or_news(result, "raise purge horizons", effects).is_some();
+                let is_stored = or_news(result, "raise the GC watermarks", effects).is_some();
                 purge.raised(now, self.clock.mark(here.now.wall), is_stored);
             }
             (Done::Purged(steps), Some(purge)) => {
-                purge.purged(now, took, or_news(steps, "remove what is dead", effects));
+                purge.purged(now, took, or_news(steps, "purge tombstones", effects));
             }
             (Done::Kept(floor), _) => {
-                let floor = or_news(floor, "look what this node keeps for others", effects);
+                let floor = or_news(floor, "scan the data held for other nodes", effects);
                 self.floor = floor.unwrap_or(self.floor);
                 let every = (here.settings.grace / KEPT_PARTS).max(KEPT_EVERY_MIN);
                 self.agenda.at(Part::Kept, now + every);

@@ -46,7 +46,7 @@ impl Control {
         page: Result<Weighed, StorageError>,
         effects: &mut Vec<Effect>,
     ) {
-        let page = or_news(page, "weigh keys for max-data", effects);
+        let page = or_news(page, "measure key sizes for max-data", effects);
         let victims = self.evictor.weighed(here.now.mono, here.settings.limit, page);
         effects.extend((!victims.is_empty()).then_some(Effect::Evict(victims)));
         self.agenda.at(Part::Evict, here.now.mono);

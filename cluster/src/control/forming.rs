@@ -45,7 +45,7 @@ impl Control {
         {
             Ok(promise) => promise,
             Err(error) => {
-                let what = format!("cannot read the stored promise of cluster formation: {error}");
+                let what = format!("cannot read the persisted bootstrap promise: {error}");
                 return effects.push(Effect::GiveUp(what));
             }
         };
@@ -125,7 +125,7 @@ impl Control {
                 // happens only a few times in a node's lifetime.
                 forming::Effect::SavePromise(promise) => {
                     let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
-                    let what = format!("cannot store a promise of cluster formation: {error}");
+                    let what = format!("cannot persist the bootstrap promise: {error}");
                     return effects.push(Effect::GiveUp(what));
                 }
                 forming::Effect::Send { to, message } => {

@@ -156,10 +156,10 @@ impl Job {
             }
             Job::Repair { ticket, work } => Done::Repaired(ticket, work.run(store)),
             Job::ReadMarks => Done::Marks(store.marked_slots()),
-            Job::ClearMarks(marks) => Done::Other("remove marks of slots", store.clear_marks(&marks)),
+            Job::ClearMarks(marks) => Done::Other("clear repair marks", store.clear_marks(&marks)),
             Job::Forget(entries) => {
                 let forget = |entry: &Entry| store.forget(entry.key(), &entry.record).map(drop);
-                Done::Other("forget what was kept for others", entries.iter().try_for_each(forget))
+                Done::Other("delete handed-off rows", entries.iter().try_for_each(forget))
             }
             Job::SaveVerified(bytes) => Done::VerifiedSaved(store.meta_put(META_VERIFIED, &bytes)),
             Job::SaveVote(bytes) => Done::Voted(store.meta_put_durably(META_VOTE, &bytes)),
@@ -175,7 +175,7 @@ impl Job {
             Job::Mend { has_replicas } => Done::Mended(store.mend(has_replicas)),
             Job::Compact => Done::Compacted(store.compact()),
             Job::SaveAbsences(bytes) => {
-                Done::Other("save who has been away for how long", store.meta_put(META_ABSENCES, &bytes))
+                Done::Other("persist member downtimes", store.meta_put(META_ABSENCES, &bytes))
             }
         }
     }

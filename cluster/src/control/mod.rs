@@ -131,9 +131,9 @@ impl Control {
         let (node, actor, now) = (options.node, options.actor.current(), here.now.mono);
         let verified =
             stored(&store, META_VERIFIED, |bytes| bytes.map_or(Ok(Verified::default()), Verified::decode));
-        let verified = or_news(verified, "read which replicas agree: all is compared anew", effects);
+        let verified = or_news(verified, "read the anti-entropy state, so all slots are compared again", effects);
         let absences = stored(&store, META_ABSENCES, |bytes| Absences::new(node, bytes, now));
-        let absences = or_news(absences, "read who has been away: that is counted anew", effects);
+        let absences = or_news(absences, "read member downtimes, so they restart from zero", effects);
         // Rows held as a fallback are deleted only after no coordinator can request another hint for them.
         let hints = ReplayConfig { settle: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
@@ -164,7 +164,7 @@ impl Control {
             held_up: (now, Vec::new()),
             floor: Hlc::ZERO,
             absences: absences
-                .unwrap_or_else(|| Absences::new(node, None, now).expect("an empty account is one")),
+                .unwrap_or_else(|| Absences::new(node, None, now).expect("an empty record cannot be malformed")),
             ring,
             transition: Transition::new(now),
             decide: None,
@@ -302,13 +302,13 @@ impl Control {
         }
         let (what, taken) = match Message::decode(bytes) {
             Ok(Message::Forming { bytes }) => {
-                ("cluster formation", self.hear_forming(here, from, bytes, effects))
+                ("bootstrap", self.hear_forming(here, from, bytes, effects))
             }
             Ok(Message::Gossip { bytes }) => ("gossip", self.hear_gossip(here, from, bytes, effects)),
-            Ok(Message::Exchange { bytes }) => ("repair", self.hear_repair(here, from, bytes, effects)),
-            Ok(Message::Purge { bytes }) => ("purging", self.hear_purge(here, from, bytes)),
+            Ok(Message::Exchange { bytes }) => ("anti-entropy", self.hear_repair(here, from, bytes, effects)),
+            Ok(Message::Purge { bytes }) => ("tombstone GC", self.hear_purge(here, from, bytes)),
             Ok(Message::Used { bytes }) => ("eviction", self.hear_uses(bytes)),
-            Ok(Message::Decide { bytes }) => ("deciding", self.hear_decide(here, from, bytes, effects)),
+            Ok(Message::Decide { bytes }) => ("Paxos", self.hear_decide(here, from, bytes, effects)),
             Ok(Message::AskChanges { asked_at, process, from: since }) => {
                 return self.answer_changes(from, (asked_at, process, since), effects);
             }
@@ -346,7 +346,7 @@ impl Control {
             Done::Counted(are_more) => self.keys_counted(here, are_more, took, effects),
             Done::Mended(lost) => self.mended(here, lost, effects),
             Done::Voted(result) => {
-                let is_durable = or_news(result, "save what this node has voted for", effects).is_some();
+                let is_durable = or_news(result, "persist this node's Paxos vote", effects).is_some();
                 self.voted(here, is_durable, effects);
             }
             Done::Compacted(result) => self.reclaimed(here, result, took, effects),
@@ -380,7 +380,7 @@ fn stored<T>(
     decode(bytes.as_deref()).map_err(|error| StorageError::Damaged { what: error.to_string() })
 }
 
-/// Returns the value of `result`, or logs that the operation `what` failed.
+/// Returns the value of `result`, or logs that the operation named by `description` failed.
 fn or_news<T>(result: Result<T, StorageError>, what: &'static str, effects: &mut Vec<Effect>) -> Option<T> {
     result.map_err(|error| effects.push(Effect::News(News::Failed { what, error }))).ok()
 }

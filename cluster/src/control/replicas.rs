@@ -78,7 +78,7 @@ impl Control {
                 self.hints.dropped(target);
             }
             Done::HintsExpired(pass) => {
-                let pass = or_news(pass, "remove old hints", effects);
+                let pass = or_news(pass, "remove expired hints", effects);
                 self.hints.expired(now, pass.flatten());
             }
             _ => {}
@@ -131,19 +131,19 @@ impl Control {
         }
         match done {
             Done::Repaired(ticket, answer) => {
-                let answer = or_news(answer, "compare what replicas hold", effects);
+                let answer = or_news(answer, "run an anti-entropy step", effects);
                 self.with_repair(here, effects, |repair, now, clock, wanted| {
                     repair.worked(now, clock, ticket, answer, wanted);
                 });
             }
             Done::Marks(marks) => {
-                let marks = or_news(marks, "read which slots are marked", effects);
+                let marks = or_news(marks, "read repair marks", effects);
                 self.with_repair(here, effects, |repair, now, clock, wanted| {
                     repair.marked(now, clock, marks, wanted);
                 });
             }
             Done::VerifiedSaved(result) => {
-                self.repair.saved(or_news(result, "save which replicas agree", effects).is_some());
+                self.repair.saved(or_news(result, "persist the anti-entropy state", effects).is_some());
             }
             _ => {}
         }

@@ -79,7 +79,7 @@ impl Control {
                 let me = Voter { node, disk };
                 let decide = stored(&self.store, META_VOTE, |saved| Decide::start(me, epoch, voters, saved));
                 // A node that cannot read its persisted vote must not take part in Paxos.
-                let decide = or_news(decide, "read what this node has voted for", effects);
+                let decide = or_news(decide, "read this node's Paxos vote", effects);
                 self.decide = decide.map(|decide| (me, decide));
             }
         }
@@ -131,7 +131,7 @@ impl Control {
                     // Not expected: acceptors reject a plan that does not decode.
                     Err(_) => {
                         let peer = self.options.node;
-                        effects.push(Effect::News(News::Refused { peer, what: "plans" }));
+                        effects.push(Effect::News(News::Refused { peer, what: "ring plan" }));
                     }
                 },
                 decide::Effect::Failed(standing) if here.now.mono >= self.undecided_until => {
@@ -166,7 +166,7 @@ fn judge(value: &[u8], topology: &Topology, others: &BTreeMap<NodeId, Known>) ->
     let mut given_up = plan.change.iter().flat_map(|change| &change.given_up);
     let alive = |id: &&NodeId| others.get(id).is_some_and(|other| other.is_up);
     match given_up.find(alive) {
-        Some(id) => Err(format!("node {id} is to be given up, and answers")),
+        Some(id) => Err(format!("the plan removes node {id} as dead, but it is up")),
         None => Ok(()),
     }
 }

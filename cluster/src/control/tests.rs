@@ -152,7 +152,7 @@ fn time_passes_without_work_of_its_own() {
     let begun = world.steps;
     world.run_for(60_000);
     let steps = world.steps - begun;
-    assert!((60..6_000).contains(&steps), "two nodes with nothing to do take {steps} steps a minute");
+    assert!((60..6_000).contains(&steps), "two idle nodes take {steps} steps per minute");
 }
 
 #[test]

@@ -45,7 +45,7 @@ struct Member {
 }
 
 impl Tracking {
-    /// Whether every member has replied to a poll sent within the last `patience`.
+    /// Whether every member has replied to a poll sent within the last `timeout`.
     fn is_complete(&self, now: MonoMicros, patience: Duration) -> bool {
         self.members.values().all(|member| member.known_at.is_some_and(|at| now.since(at) < patience))
     }

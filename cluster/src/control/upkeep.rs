@@ -42,7 +42,7 @@ impl Control {
         NEVER
     }
 
-    /// Handles a counting step that ran for `took`. `are_more` is `Ok(false)` if no count was stale.
+    /// Handles a counting step that ran for `elapsed`. `has_more` is `Ok(false)` if no count was stale.
     pub(super) fn keys_counted(
         &mut self,
         here: &Here,
@@ -100,7 +100,7 @@ impl Control {
         here.now.mono + LOOK_EVERY
     }
 
-    /// Handles a compaction that ran for `took`.
+    /// Handles a compaction that ran for `elapsed`.
     pub(super) fn reclaimed(
         &mut self,
         here: &Here,
@@ -108,7 +108,7 @@ impl Control {
         took: Duration,
         effects: &mut Vec<Effect>,
     ) {
-        if or_news(result, "free what was deleted", effects).is_none() {
+        if or_news(result, "reclaim the space of deleted data", effects).is_none() {
             self.upkeep.merged_at = None;
         }
         // Pause for as long as the compaction took, to leave capacity for reads.

@@ -24,8 +24,8 @@ const READING: u8 = 1;
 const STORING: u8 = 2;
 
 impl Coordinator {
-    /// Handles a CAS request that `leader` sent over `link`. If the local record matches `offer`, stores
-    /// `row`, or only prepares it if `holds` is set.
+    /// Handles a CAS request that `primary` sent over `link`. If the local record matches `condition`, stores
+    /// `row`, or only prepares it if `is_two_phase` is set.
     pub(super) fn accept(
         &mut self,
         shell: &mut dyn Shell,
@@ -82,7 +82,7 @@ impl Coordinator {
         self.operations.insert(op, row.key, origin, deadline, AnyOperation::Accept(Box::new(accept)));
     }
 
-    /// Commits or aborts the prepared row `held`, as `leader` has decided.
+    /// Commits or aborts the prepared row `prepared_id`, as `primary` has decided.
     pub(super) fn settle(
         &mut self,
         shell: &mut dyn Shell,

@@ -15,7 +15,7 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Sends the request `step` to each of `nodes`. Ends in [`Outcome::Told`], with the replies of the live
+    /// Sends the request `payload` to each of `nodes`. Ends in [`Outcome::RpcReplies`], with the replies of the live
     /// nodes that respond in time.
     pub fn ask(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, nodes: Vec<NodeId>, step: Vec<u8>) {
         self.begin_asking(
@@ -26,7 +26,7 @@ impl Coordinator {
         );
     }
 
-    /// Runs `commands` as one transaction on `node`. Ends like [`ask`](Coordinator::ask). Without a reply,
+    /// Runs `commands` as one transaction on `node`. Ends like [`send_rpc`](Coordinator::send_rpc). Without a reply,
     /// the outcome is unknown.
     pub fn run_at(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, node: NodeId, commands: Vec<u8>) {
         let ask = AskOp { step: commands, is_run: true, awaited: vec![node], answers: Vec::new() };

@@ -57,7 +57,7 @@ pub struct CoordinatorConfig {
     /// The maximum number of unfinished operations; further ones are rejected. At most 8,388,608.
     pub operations_max: usize,
     /// The maximum number of writes in background completion. Such a write has been answered, but still
-    /// collects acknowledgements, to count them for WAIT and to store hints for unresponsive replicas. A
+    /// collects acknowledgments, to count them for WAIT and to store hints for unresponsive replicas. A
     /// write above this limit does not wait: it immediately stores a hint for every replica that has not
     /// replied.
     pub lingering_max: usize,
@@ -106,7 +106,7 @@ pub(crate) struct Environment {
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
     pub(crate) housekeeping: Housekeeping,
-    /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::modify) its
+    /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::rmw) its
     /// group.
     pub(crate) waiting: HashTable<(u64, OpId)>,
     /// Members of finished groups whose outcomes have yet to be delivered.
@@ -190,7 +190,7 @@ impl Environment {
         if self.clock.is_settled() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
-    /// A version that stays ahead of other nodes' new versions for about `lead`, the time that the row needs
+    /// A version that stays ahead of other nodes' new versions for about `margin`, the time that the row needs
     /// to arrive. A clock that is already too far ahead of the wall clock is not advanced further.
     pub(crate) fn stamp_ahead(&self, now: Now, lead: Duration) -> Version {
         let lead_ms = u64::try_from(lead.as_millis()).unwrap_or(u64::MAX).saturating_add(1);

@@ -25,7 +25,7 @@ pub(crate) struct Routing {
     routed: u64,
     /// The number of the last operation that began before the current epoch.
     last_before: u32,
-    /// The peers to which `routed` has yet to be announced, and the time of the next attempt.
+    /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
     untold: Vec<NodeId>,
     try_at: MonoMicros,
     /// The epochs that peer workers have announced, sorted by the link that carries their requests.

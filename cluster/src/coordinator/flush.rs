@@ -71,7 +71,7 @@ pub(crate) struct FlushOp {
     horizon: Version,
     /// How many replicas each slot has.
     replicas: usize,
-    /// The client has its reply, and the remaining acknowledgements are counted for `WAIT`.
+    /// The client has its reply, and the remaining acknowledgments are counted for `WAIT`.
     is_finished: bool,
 }
 

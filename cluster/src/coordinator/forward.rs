@@ -1,7 +1,7 @@
 //! Read-modify-writes (RMWs) that this node has forwarded to their primary.
 //!
 //! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
-//! primary ([`super::lead`]). An increment that may have been applied is never sent to another node: its
+//! primary ([`super::primary`]). An increment that may have been applied is never sent to another node: its
 //! client learns that the outcome is unknown. A forwarded RMW carries a deadline, so that it is not applied
 //! much later, when a paused primary resumes or a network partition heals. Nothing is sent again after the
 //! primary's link has broken, because the command may have crashed the primary.
@@ -29,7 +29,7 @@ const BYTES_A_MS: u64 = 1_000;
 /// Larger values are not retained for a retry.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// The time after which the coordinator no longer waits for `modify`, forwarded at `now`, with an allowance
+/// The time after which the coordinator no longer waits for `rmw`, forwarded at `now`, with an allowance
 /// for any member's clock drift. It must not be earlier: a primary that is merely busy must not reject a
 /// request that is still awaited.
 pub(crate) fn deadline(env: &Environment, now: Now, modify: &Modify<'_>) -> UnixMillis {
@@ -59,7 +59,7 @@ pub(crate) struct ForwardOp {
     asked_at: Hlc,
     /// The request, retained if it may be retried on another node.
     pub(crate) kept: Option<(ModifyBuf, Levels)>,
-    /// Whether the primary was told that the RMW may fail over.
+    /// Whether the primary was informed that the RMW may fail over.
     pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
     may_be_done: bool,
@@ -68,7 +68,7 @@ pub(crate) struct ForwardOp {
 }
 
 impl ForwardOp {
-    /// Tracks `modify`, which was sent to `primary` after the attempt `former`. Its row must reach `needed`
+    /// Tracks `rmw`, which was sent to `primary` after the attempt `previous_attempt`. Its row must reach `needed`
     /// replicas.
     pub(crate) fn new(
         primary: NodeId,

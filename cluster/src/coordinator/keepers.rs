@@ -72,7 +72,7 @@ impl Environment {
 }
 
 impl Coordinator {
-    /// Records the targets for which `keeper`, which may be this node, holds hints.
+    /// Records the targets for which `hint_holder`, which may be this node, holds hints.
     pub fn set_kept(&mut self, keeper: NodeId, kept_for: KeptFor) {
         let known = &mut self.env.peers.keepers.known;
         known.retain(|(node, _)| *node != keeper);

@@ -37,7 +37,7 @@ impl ModifyBuf {
         match self {
             ModifyBuf::Add(delta) => Modify::Add { delta: *delta },
             ModifyBuf::InContext(encoded) | ModifyBuf::Run(encoded) | ModifyBuf::Other(encoded) => {
-                Modify::decode(encoded).expect("a read-modify-write reads back what it wrote")
+                Modify::decode(encoded).expect("the buffer holds a valid encoded RMW")
             }
         }
     }

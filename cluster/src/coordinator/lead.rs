@@ -3,7 +3,7 @@
 //!
 //! A node that declines to act as primary has applied nothing, so the coordinator tries the next replica. An
 //! unresponsive primary may have applied the RMW. If the RMW is committed by
-//! [compare-and-set](super::accept), it then *fails over* to the next replica:
+//! [compare-and-set](super::cas_replica), it then *fails over* to the next replica:
 //!
 //! 1. The new primary fences the old one: it notifies all other replicas, which from then on reject the RMWs
 //!    requested up to that time.
@@ -50,7 +50,7 @@ pub(crate) struct Failover {
 
 impl Coordinator {
     /// Executes an RMW on the first live replica of `key` or, with sloppy quorums, on a fallback if no
-    /// replica is alive. Ends in [`Outcome::Modified`] or [`Outcome::Refused`].
+    /// replica is alive. Ends in [`Outcome::Modified`] or [`Outcome::Rejected`].
     pub fn modify(
         &mut self,
         shell: &mut dyn Shell,
@@ -67,14 +67,14 @@ impl Coordinator {
     }
 
     /// Deletes the collection at `key` if a majority confirms that it has expired, since a client may have
-    /// extended its TTL. Ends like [`Coordinator::modify`].
+    /// extended its TTL. Ends like [`Coordinator::read_modify_write`].
     pub fn close(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         // Any run of commands, even an empty one, deletes an expired collection.
         self.modify_by_majority(shell, now, tag, key, &Modify::Run { commands: &[] });
     }
 
     /// Deletes a key if a majority confirms that it has not been written since it was sampled. Ends like
-    /// [`Coordinator::modify`], with the reply 1 if the key was deleted.
+    /// [`Coordinator::read_modify_write`], with the reply 1 if the key was deleted.
     pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &Sample) {
         let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
         self.modify_by_majority(shell, now, tag, key, &Modify::DeleteIfVersion { version });

@@ -1,4 +1,4 @@
-//! The ledger: the acknowledgement counts of writes that were answered before all of their replicas had
+//! The ledger: the acknowledgment counts of writes that were answered before all of their replicas had
 //! replied.
 //!
 //! Each such write gets the next entry number, which its [`Receipt`] names. During background completion, the
@@ -21,12 +21,12 @@ const RUNS_MAX: usize = 1 << 14;
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
-    /// The operation, until it stops counting acknowledgements.
+    /// The operation, until it stops counting acknowledgments.
     op: Option<OpId>,
     acked: u8,
 }
 
-/// The entries from `first` up to the next run, or up to the window, ended with at least `acked` acknowledgements.
+/// The entries from `first` up to the next run, or up to the window, ended with at least `acked` acknowledgments.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Adds an entry for `op`, which has `acked` acknowledgements so far, and returns its number.
+    /// Adds an entry for `op`, which has `acked` acknowledgments so far, and returns its number.
     fn open(&mut self, op: OpId, acked: u8) -> u64 {
         if self.window.len() >= WINDOW_ENTRIES_MAX {
             self.close(self.window_start, 0);
@@ -163,7 +163,7 @@ pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option
 mod tests {
     use super::*;
 
-    /// Open entries have two acknowledgements by now.
+    /// Open entries have two acknowledgments by now.
     fn lowest(ledger: &Ledger, first: u64, last: u64) -> Option<(u8, bool)> {
         ledger.lowest(first, last, |_| 2)
     }

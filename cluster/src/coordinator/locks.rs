@@ -19,7 +19,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The request of a single-key RMW whose primary `leader` has the index `place` in the key's preference
+    /// The request of a single-key RMW whose primary `primary` has the index `index` in the key's preference
     /// list.
     pub(crate) fn of_change(leader: NodeId, place: usize, waits_for: Waits) -> Claim {
         let place = u64::try_from(place).unwrap_or(u64::MAX).min(PLACES_MAX as u64);
@@ -36,11 +36,11 @@ pub enum Waits {
     /// Only those of equal or lower priority: the operation holds locks on other keys, or its primary holds
     /// this key's lock on other nodes.
     Later,
-    /// Like `Later`, and also those of its own primary, which has already released the key for them.
+    /// Like `LowerPriority`, and also those of its own primary, which has already released the key for them.
     LaterOrOwn,
 }
 
-/// The result of a [`Claim`].
+/// The result of a [`LockRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lock {
     /// The operation now holds the lock.
@@ -61,13 +61,13 @@ pub struct LockedKey<W> {
 }
 
 impl<W> LockedKey<W> {
-    /// Locks a free key for `claim`.
+    /// Locks a free key for `request`.
     #[must_use]
     pub fn new(claim: Claim) -> LockedKey<W> {
         LockedKey { holder: claim.rank, waiters: VecDeque::new() }
     }
 
-    /// Queues `waiter` if its `claim` permits waiting.
+    /// Queues `waiter` if its `request` permits waiting.
     pub fn queue(&mut self, claim: Claim, waiter: W) -> Lock {
         let Claim { rank, waits_for } = claim;
         let mut others = std::iter::once(self.holder).chain(self.waiters.iter().map(|(rank, _)| *rank));
@@ -109,21 +109,21 @@ mod tests {
         assert_eq!(
             key.queue(claim(6, 1, Waits::LaterOrOwn), 'b'),
             Lock::Queued,
-            "its leader has given the key up"
+            "its primary has already released the key"
         );
-        assert_eq!(key.queue(claim(7, 2, Waits::All), 'c'), Lock::Queued, "that has locked nothing yet");
+        assert_eq!(key.queue(claim(7, 2, Waits::All), 'c'), Lock::Queued, "it holds no other lock");
         assert_eq!(
             key.queue(claim(8, 1, Waits::LaterOrOwn), 'd'),
             Lock::Refused,
-            "one of another leader waits"
+            "a request of another primary is queued"
         );
         assert_eq!(key.queue(claim(4, 2, Waits::Later), 'd'), Lock::Queued);
-        assert_eq!(key.queue(claim(5, 1, Waits::Later), 'e'), Lock::Refused, "one before it waits");
+        assert_eq!(key.queue(claim(5, 1, Waits::Later), 'e'), Lock::Refused, "a request of higher priority is queued");
         assert_eq!(
             [key.pass_on(), key.pass_on(), key.pass_on(), key.pass_on()],
             [Some('b'), Some('c'), Some('d'), None]
         );
-        assert_eq!(key.queue(claim(4, 2, Waits::Later), 'f'), Lock::Queued, "those before it are gone");
+        assert_eq!(key.queue(claim(4, 2, Waits::Later), 'f'), Lock::Queued, "no request of higher priority remains");
     }
 
     #[test]

@@ -7,15 +7,15 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `read`, `write`, `modify` | quorum reads, quorum writes, read-modify-writes (RMWs) |
-//! | `lead`, `forward` | primary selection and failover; RMWs forwarded to another node |
-//! | `modify/propose`, `accept` | the compare-and-set that serializes RMWs: primary side and replica side |
+//! | `read`, `write`, `rmw` | quorum reads, quorum writes, read-modify-writes (RMWs) |
+//! | `primary`, `forward` | primary selection and failover; RMWs forwarded to another node |
+//! | `rmw/cas_primary`, `cas_replica` | the compare-and-set that serializes RMWs: primary side and replica side |
 //! | `transaction` | atomic commit of several keys |
 //! | `serve` | all other replica requests |
-//! | `modify/group` | group commit of the RMWs that wait for one key |
-//! | `scan`, `count`, `flush`, `inspect`, `replay`, `ask` | less frequent operations |
+//! | `rmw/group` | group commit of the RMWs that wait for one key |
+//! | `scan`, `count`, `flush`, `inspect`, `replay`, `rpc` | less frequent operations |
 //! | `operation` | the lifecycle of operations |
-//! | `peers`, `replicas`, `keepers` | peer liveness; replica selection; stale replicas and their hint holders |
+//! | `peers`, `replicas`, `hint_holders` | peer liveness; replica selection; stale replicas and their hint holders |
 //! | `fence` | fencing of requests routed by an outdated ring plan |
 //! | `hot` | hot key detection |
 //! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
@@ -125,7 +125,7 @@ impl Coordinator {
 
     /// Handles a message from the peer `from`: either a reply to one of this worker's requests, or a request
     /// whose reply goes back over `link`. Ignores the messages that the shell handles itself (Topology,
-    /// Forming, Gossip, Exchange, Channels, Ping, Pong).
+    /// Bootstrap, Gossip, AntiEntropy, PubSub, Ping, Pong).
     pub fn receive(
         &mut self,
         shell: &mut dyn Shell,
@@ -192,7 +192,7 @@ impl Coordinator {
     }
 
     /// Reports that the key passed to [`Shell::read`] has a large collection that is not in memory, and that
-    /// the read [does not wait for it to load](gyre_storage::Extent::Ready).
+    /// the read [does not wait for it to load](gyre_storage::Projection::WholeIfReady).
     pub fn too_large(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.done(shell, now, ticket, Err(Reason::Large));
     }

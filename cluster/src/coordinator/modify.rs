@@ -1,11 +1,11 @@
 //! The state machine of a read-modify-write (RMW) on its primary.
 //!
-//! 1. The RMW is routed to the key's *primary* ([`super::lead`]).
+//! 1. The RMW is routed to the key's *primary* ([`super::primary`]).
 //! 2. The primary locks the key and reads its local record.
-//! 3. A pure function computes the reply and the new row from the record ([`crate::modify`]).
-//! 4. The primary [proposes](propose) the row to the other replicas as a compare-and-set (CAS). Once a
+//! 3. A pure function computes the reply and the new row from the record ([`crate::rmw`]).
+//! 4. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). Once a
 //!    replica with the same record accepts it, the row is decided and the primary stores it. The primary
-//!    releases the lock, and replies when the write level is met. Remaining acknowledgements are collected in
+//!    releases the lock, and replies when the write level is met. Remaining acknowledgments are collected in
 //!    the background, as for a blind write.
 //!
 //! If there is nothing to write, or the CAS conflicts on all other replicas, the primary reads the key at the
@@ -58,7 +58,7 @@ enum ModifyPhase {
     /// Writing at the write level. Holds the pending reply.
     Writing(ModifyReply),
     /// Background completion: the reply has been sent. The operation still waits for the local commit and,
-    /// unless overdue, for the remaining acknowledgements.
+    /// unless overdue, for the remaining acknowledgments.
     Lingering {
         is_overdue: bool,
     },
@@ -77,7 +77,7 @@ pub(crate) struct ModifyOp {
     /// When the operation started, or started its latest read.
     fresh_at: MonoMicros,
     phase: ModifyPhase,
-    /// The replicas that may [accept](propose) the row; `None` if there is no CAS.
+    /// The replicas that may [accept](cas_primary) the row; `None` if there is no CAS.
     acceptors: Option<Acceptors>,
     /// The version of the next proposed row.
     version: Version,
@@ -450,7 +450,7 @@ impl ModifyOp {
     }
 
     /// If `action` finishes the operation, moves it to background completion while the local commit or, after
-    /// a successful write, an acknowledgement is outstanding.
+    /// a successful write, an acknowledgment is outstanding.
     fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.taken_over) {
@@ -562,7 +562,7 @@ impl Operation for ModifyOp {
         if self.is_storing() {
             return Action::Wait;
         }
-        // Lock waiters need not wait for the acknowledgements.
+        // Lock waiters need not wait for the acknowledgments.
         self.release(cx);
         let is_overdue = matches!(self.phase, ModifyPhase::Lingering { is_overdue: true });
         let is_settled = self.written.as_ref().is_none_or(WriteRound::is_settled);

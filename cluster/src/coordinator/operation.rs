@@ -44,7 +44,7 @@ pub(crate) trait Operation {
         Action::Wait
     }
 
-    /// Continues after the operation has switched to [another projection](Action::Narrow) of its key.
+    /// Continues after the operation has switched to [another projection](Action::SetProjection) of its key.
     fn narrowed(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -58,7 +58,7 @@ pub(crate) trait Operation {
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action;
 
-    /// Called when the outcome is reported and the operation enters [background completion](Action::Linger).
+    /// Called when the outcome is reported and the operation enters [background completion](Action::Background).
     fn linger(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -111,7 +111,7 @@ pub(crate) struct Response {
 pub(crate) enum Content {
     /// A row, a repair or a flush version has been stored.
     Applied,
-    /// The row has been stored but may be superseded: the replica may have a newer row or, if `by_change`, a
+    /// The row has been stored but may be superseded: the replica may have a newer row or, if `by_rmw`, a
     /// newer read-modify-write (RMW) may have missed this one.
     Overtaken {
         by_change: bool,
@@ -129,7 +129,7 @@ pub(crate) enum Content {
     Prepared,
     Voted(PaxosReply),
     Found(Record),
-    /// Like `Found`, for a read of [`Wanted::Versions`](super::shell::Wanted).
+    /// Like `Found`, for a read of [`ReadMode::Versions`](super::shell::ReadMode).
     Versions(Record),
     Digested(u64),
     /// An RMW has ended on its primary.
@@ -271,7 +271,7 @@ impl Operations {
     pub(crate) fn next_id(&mut self) -> OpId {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         let index = u32::try_from(self.slab.vacant_key()).unwrap_or(u32::MAX);
-        assert!(index <= OpId::INDEX_MAX, "operations are bounded far below what an id can tell apart");
+        assert!(index <= OpId::INDEX_MAX, "operations_max is far below the largest operation index");
         OpId { index, generation: self.generation }
     }
 
@@ -392,7 +392,7 @@ impl Coordinator {
     fn linger(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, outcome: Option<Outcome>) {
         let has_room = self.operations.lingering < self.env.config.lingering_max;
         let Some(in_flight) = self.operations.get_mut(op) else { return };
-        assert!(!in_flight.is_lingering, "an operation ends once");
+        assert!(!in_flight.is_lingering, "an operation reports its outcome only once");
         in_flight.is_lingering = true;
         let (operation, origin) = (in_flight.operation.get(), in_flight.origin);
         let cx = &mut Context::new(&mut self.env, shell, now, op, in_flight.key.key());

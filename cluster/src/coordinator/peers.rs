@@ -180,7 +180,7 @@ impl Environment {
         (!majority.is_met_with(owners) && majority.is_met_with(hoped_for)).then_some(failure)
     }
 
-    /// Whether this worker was paused after `then`, a time at which an operation that is still in flight had
+    /// Whether this worker was paused after `since`, a time at which an operation that is still in flight had
     /// already started.
     pub(crate) fn has_paused_since(&self, then: MonoMicros, now: MonoMicros) -> bool {
         let is_pausing = |due| then <= due && now > due + PAUSE_MIN;

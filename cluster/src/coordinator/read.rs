@@ -33,7 +33,7 @@ use crate::ring::{PLACES_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Reads the `wanted` part of the newest record of `key`. Ends in [`Outcome::Record`].
+    /// Reads the `mode` part of the newest record of `key`. Ends in [`Outcome::Record`].
     pub fn read(
         &mut self,
         shell: &mut dyn Shell,
@@ -163,7 +163,7 @@ pub(crate) struct ReadRound {
     /// The mask of the replicas contacted after the start, because others were slow or failed.
     asked_late: u8,
     comparing: Comparing,
-    /// Whether a replica reported that the key is a [large](Reason::Large) collection.
+    /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
     is_too_large: bool,
     /// A replica could not answer, because a transaction on the key is in doubt.
     is_in_doubt: bool,
@@ -354,7 +354,7 @@ impl ReadRound {
         self.advance_repair(cx)
     }
 
-    /// Whether a quorum of replies satisfies `there`, contacting further replicas to replace failed ones.
+    /// Whether a quorum of replies satisfies `is_usable`, contacting further replicas to replace failed ones.
     /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
     /// cannot.
     fn has_enough(&mut self, cx: &mut Context<'_>, there: impl Fn(&ReplicaAnswer) -> bool) -> Option<bool> {
@@ -543,7 +543,7 @@ impl ReadRound {
     }
 }
 
-/// The rows of `merged` that `held` lacks.
+/// The rows of `merged` that `stored` lacks.
 fn missing_in(held: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     if held.is_absent() && merged.elements().is_none() {
         return merged.clone();

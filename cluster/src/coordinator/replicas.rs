@@ -32,7 +32,7 @@ pub(crate) struct Replicas {
     /// Positions whose owner is absent only because its disk is full.
     full: u8,
     /// For a read: the positions of returned owners that may lack rows, and of their hint holders
-    /// ([`super::keepers`]).
+    /// ([`super::hint_holders`]).
     stale: u8,
     keepers: u8,
     /// The sets of positions in which a quorum is required.
@@ -85,7 +85,7 @@ impl Replicas {
         self.index_of(node).filter(|&index| !self.is_stand_in(index))
     }
 
-    /// Orders `places` stably: up-to-date owners, hint holders, stale owners, and finally fallbacks, which
+    /// Orders `indexes` stably: up-to-date owners, hint holders, stale owners, and finally fallbacks, which
     /// may not have the key.
     pub(crate) fn stand_ins_last(
         self,
@@ -96,7 +96,7 @@ impl Replicas {
         of(!(stand_ins | stale)).chain(of(beyond)).chain(of(stale)).chain(of(stand_ins & !beyond))
     }
 
-    /// Marks as stale the returned owners for which `may_keep` reports possible hints. Returns whether there
+    /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether there
     /// are any.
     pub(crate) fn mark_stale(&mut self, may_keep: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
@@ -144,15 +144,15 @@ impl Replicas {
         self.stand_ins & !self.absent
     }
 
-    /// The subset of the `answered` positions that counts toward a read quorum. A stale owner or a fallback
+    /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
     /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
-    /// hint holder has replied or is `excused`.
+    /// hint holder has replied or is `exempt`.
     pub(crate) fn counting(&self, answered: u8, excused: u8) -> u8 {
         let witnesses = self.live_owners() | self.keepers;
         if witnesses & !(answered | excused) == 0 { answered } else { answered & !self.doubtful() }
     }
 
-    /// `places` in the order in which to contact them. Like [`stand_ins_last`](Replicas::stand_ins_last),
+    /// `indexes` in the order in which to contact them. Like [`stand_ins_last`](Replicas::stand_ins_last),
     /// except that during a ring transition the positions that count in both rings come first.
     pub(crate) fn by_use(self, places: impl Iterator<Item = usize> + Clone) -> impl Iterator<Item = usize> {
         let Places { old, new } = self.places;
@@ -289,7 +289,7 @@ impl Replicas {
     }
 
     /// The position whose contact stores the hint for the absent owner of position `index`: its fallback,
-    /// otherwise this node if it has the position `here`, otherwise the first live replica. Each absent owner
+    /// otherwise this node if it has the position `local`, otherwise the first live replica. Each absent owner
     /// thus has exactly one hint holder, which receives the row anyway.
     pub(crate) fn holder(&self, index: usize, here: Option<usize>) -> Option<usize> {
         if self.is_stand_in(index) {
@@ -325,11 +325,11 @@ impl Environment {
         replicas
     }
 
-    /// The replica set of `key` for `modify`, and the quorum that it needs.
+    /// The replica set of `key` for `rmw`, and the quorum that it needs.
     pub(crate) fn places(&self, key: KeyRef<'_>, modify: &Modify<'_>, levels: Levels) -> (Replicas, Quorum) {
         let replicas = self.replicas(key, levels.quorums);
         let quorum = replicas.quorum(levels.read.max(levels.write));
-        // `takes_room` inspects every command, so call it only if an owner is full.
+        // `needs_space` inspects every command, so call it only if an owner is full.
         let is_for_full = replicas.full != 0 && !modify.takes_room();
         (if is_for_full { replicas.without_room(quorum) } else { replicas }, quorum)
     }
@@ -380,11 +380,11 @@ mod tests {
         assert_eq!((hints(&replicas, Some(0)), replicas.reachable().count_ones()), (vec![], 3));
         replicas.mark_absent(1, false);
         assert_eq!(replicas.index_of(NodeId(2)), None);
-        assert_eq!(hints(&replicas, Some(2)), [(2, 2)], "this node, without a stand-in");
-        assert_eq!(hints(&replicas, None), [(0, 2)], "else the first replica alive");
+        assert_eq!(hints(&replicas, Some(2)), [(2, 2)], "without a fallback, this node holds the hint");
+        assert_eq!(hints(&replicas, None), [(0, 2)], "otherwise the first live replica holds it");
         replicas.stand_in(1, NodeId(9));
         replicas.mark_absent(0, false);
-        assert_eq!(hints(&replicas, None), [(1, 1), (1, 2)], "the stand-in, for both if there is only one");
+        assert_eq!(hints(&replicas, None), [(1, 1), (1, 2)], "the only fallback holds both hints");
         assert_eq!(
             (replicas.reachable().count_ones(), replicas.index_of(NodeId(9)), replicas.index_of(NodeId(2))),
             (2, Some(1), None)
@@ -404,13 +404,13 @@ mod tests {
             (replicas.reachable().count_ones(), replicas.full().collect::<Vec<_>>()),
             (2, vec![NodeId(1)])
         );
-        assert_eq!(replicas.without_room(majority), replicas, "two others are enough");
+        assert_eq!(replicas.without_room(majority), replicas, "the two other replicas form a majority");
         replicas.mark_absent(1, false);
         replicas.stand_in(1, NodeId(8));
         assert_eq!(
             replicas.without_room(majority),
             replicas,
-            "one that stands in for a node that is down counts"
+            "the fallback for a node that is down counts toward the quorum"
         );
         let all = replicas.without_room(replicas.quorum(Consistency::All));
         assert_eq!(all.leaders().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);

@@ -33,7 +33,7 @@ impl Coordinator {
     /// Scans one page of the keys of database `db` whose position prefixes lie in `from..end`, at the read
     /// level. Returns at least about `keys_max` keys, unless the range ends or the limit on pages is reached
     /// first. Contacts only replicas, because fallbacks have few of the keys. Ends in [`Outcome::Scanned`].
-    #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands of the command")]
+    #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn scan(
         &mut self,
         shell: &mut dyn Shell,
@@ -183,7 +183,7 @@ impl ScanOp {
     }
 
     /// Merges differing pages over the range that all of them cover. Keys on which they disagree go to
-    /// `doubtful`.
+    /// `unresolved`.
     fn compare(&mut self, pages: Vec<KeysPage>) {
         let replicas = pages.len();
         let mut found: BTreeMap<(u64, Vec<u8>), Vec<LiveKey>> = BTreeMap::new();

@@ -22,7 +22,7 @@ const PAGE_KEYS_MAX: u32 = 200_000;
 
 impl Coordinator {
     /// Handles a request from the peer `from` and replies on `link`. Requests that need the store are
-    /// answered [later](answer).
+    /// answered [later](reply_message).
     pub(super) fn serve(
         &mut self,
         shell: &mut dyn Shell,
@@ -141,6 +141,6 @@ pub(super) fn answer(request: RequestId, wanted: PeerAnswer, content: Content) -
         (Content::Scanned(page), _) => Message::Scanned { request, page },
         (Content::Counted(counts), _) => Message::Counted { request, counts },
         (Content::Refused(reason), _) => Message::Failed { request, reason },
-        (other, _) => unreachable!("no store answers {other:?}"),
+        (other, _) => unreachable!("unexpected result from the store: {other:?}"),
     }
 }

@@ -70,7 +70,7 @@ pub enum Wanted {
 pub enum Ticket {
     /// For an operation of this coordinator.
     Op(RequestId),
-    /// Like `Op`, for a read of [`Wanted::Versions`].
+    /// Like `Op`, for a read of [`ReadMode::Versions`].
     Versions(RequestId),
     /// For a peer's request: the result becomes the reply.
     Peer {
@@ -94,15 +94,15 @@ pub enum Ticket {
 pub enum PeerAnswer {
     /// [`Message::Applied`].
     Applied,
-    /// [`Message::Overtaken`].
+    /// [`Message::Superseded`].
     Overtaken,
-    /// [`Message::HorizonSet`].
+    /// [`Message::Flushed`].
     HorizonSet,
     /// [`Message::Found`].
     Found,
     /// Like `Found`, but fails if the record is a collection larger than `bytes`.
     FoundUpTo { bytes: usize },
-    /// [`Message::Digested`].
+    /// [`Message::DigestReply`].
     Digested,
     /// [`Message::Scanned`].
     Scanned,
@@ -122,7 +122,7 @@ pub trait Shell {
     fn respond(&mut self, link: LinkId, message: &Message<'_>);
 
     /// The time since which this worker's link to `peer` has made no progress in either direction although
-    /// traffic was expected ([`crate::pulse`]). Returns `None` if the link is making progress or nothing is
+    /// traffic was expected ([`crate::stall`]). Returns `None` if the link is making progress or nothing is
     /// expected. In that case the shell pings an idle peer, so that traffic is expected from `now` on.
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
         let _ = (peer, now);
@@ -146,7 +146,7 @@ pub trait Shell {
 
     /// Announces a read-modify-write (RMW) of `key` with `version`, before it reads the key. From now on, the
     /// commit of an older string of this key is reported by [`applied_behind_change`]. Returns whether
-    /// `version` is newer than every [in-doubt](Shell::doubt) RMW of the key.
+    /// `version` is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
     ///
     /// [`applied_behind_change`]: super::Coordinator::applied_behind_change
     fn begin_change(&mut self, key: KeyRef<'_>, version: Version) -> bool;
@@ -155,15 +155,15 @@ pub trait Shell {
     /// have its row or still receive it. The mark may also cover other keys.
     fn doubt(&mut self, key: KeyRef<'_>, version: Version);
 
-    /// Records a primary failover for the RMWs requested up to `asked_at` on all keys that hash to
+    /// Records a primary failover for the RMWs requested up to `requested_at` on all keys that hash to
     /// `key_hash`. The mark may also cover other keys.
     fn take_over(&mut self, key_hash: u64, asked_at: Hlc);
 
-    /// Whether [`take_over`](Shell::take_over) has fenced an RMW that was requested at `asked_at`.
+    /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at `requested_at`.
     fn is_taken_over(&self, key_hash: u64, asked_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`applied`](super::Coordinator::applied) once the
-    /// batch has committed or failed, unless the ticket is [`Ticket::Nobody`]. The rows of one event-loop
+    /// batch has committed or failed, unless the ticket is [`Ticket::Ignored`]. The rows of one event-loop
     /// iteration are committed together or in order.
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
 
@@ -191,7 +191,7 @@ pub trait Shell {
         true
     }
 
-    /// Reads the local record of `key`, or [the requested projection](gyre_storage::Extent), from memory.
+    /// Reads the local record of `key`, or [the requested projection](gyre_storage::Projection), from memory.
     /// Returns `None` if that needs a disk read; the shell then calls
     /// [`local_record`](super::Coordinator::local_record) or [`too_large`](super::Coordinator::too_large).
     /// The record need not include uncommitted rows.
@@ -207,7 +207,7 @@ pub trait Shell {
     /// document, then calls [`applied`](super::Coordinator::applied).
     fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version);
 
-    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](Lock::Queued) for it in FIFO order.
+    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO order.
     /// All workers of the node share the locks.
     fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock;
 

@@ -26,7 +26,7 @@ impl OperationClass {
         match self {
             OperationClass::Read => "read",
             OperationClass::Write => "write",
-            OperationClass::Modify => "modify",
+            OperationClass::Modify => "rmw",
             OperationClass::Admin => "admin",
         }
     }

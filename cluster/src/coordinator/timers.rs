@@ -71,7 +71,7 @@ impl Timers {
     }
 
     /// Takes the next timer that is due at `now`, and discards those of operations that are no longer
-    /// `alive`.
+    /// in flight.
     pub(crate) fn pop_due(&mut self, now: MonoMicros, alive: impl Fn(OpId) -> bool) -> Option<(OpId, Alarm)> {
         for (queue, delay, alarm) in [
             (&mut self.slow, Duration::ZERO, Alarm::Slow),

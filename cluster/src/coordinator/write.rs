@@ -6,7 +6,7 @@
 //!    - The replica may hold a newer row from a clock that is ahead, perhaps written before this write began.
 //!      The coordinator, whose clock the replies have advanced, resends the row once with a new version. Any
 //!      row that is newer still was written concurrently.
-//!    - A newer read-modify-write (RMW) may have missed the row ([`super::modify`]). The coordinator resends
+//!    - A newer read-modify-write (RMW) may have missed the row ([`super::rmw`]). The coordinator resends
 //!      the row with a new version until no RMW is newer.
 //! 3. The write *completes in the background*, until every contact has replied or the deadline has passed.
 //!    This step is skipped if too many writes are in it.
@@ -35,7 +35,7 @@ use crate::time::{MonoMicros, Now};
 impl Coordinator {
     /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. Ends in
     /// [`Outcome::Written`]. Returns the operation's ID, or `None` if nothing was sent.
-    #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands of the command")]
+    #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn write(
         &mut self,
         shell: &mut dyn Shell,
@@ -196,7 +196,7 @@ impl WriteRound {
         self.send_to(cx, row, u8::MAX);
     }
 
-    /// Like [`send`](WriteRound::send), but only to the positions in the mask `places`.
+    /// Like [`send`](WriteRound::send), but only to the positions in the mask `mask`.
     pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, places: u8) {
         let (replicas, round) = (self.replicas, self.round);
         for (index, node) in replicas.iter().filter(|(index, _)| places & bit(*index) != 0) {
@@ -302,7 +302,7 @@ impl WriteRound {
         if self.required.is_none() && self.full.count_ones() as usize == self.replicas.len() {
             return Action::fail(Failure::DiskFull { needed, taking: 0 });
         }
-        // Report too few acknowledgements even if a quorum has the row, because the required local one is
+        // Report too few acknowledgments even if a quorum has the row, because the required local one is
         // missing.
         Action::time_out(needed, acked.min(needed.saturating_sub(1)))
     }

@@ -36,10 +36,10 @@ pub type Accepted = (Ballot, Vec<u8>);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The acceptor has promised a higher ballot.
-    #[error("has promised itself to node {:016x}", .0.stamp.node)]
+    #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
     Promised(Ballot),
     /// The node's current disk is not the one registered as an acceptor.
-    #[error("its disk has no vote")]
+    #[error("its current disk is not registered as a Paxos acceptor")]
     NoVote,
     /// The proposed value failed the acceptor's validation.
     #[error("{0}")]
@@ -172,7 +172,7 @@ impl DecideMessage {
 }
 
 fn put_value(out: &mut Vec<u8>, value: &[u8]) {
-    let length = u32::try_from(value.len()).expect("values are bounded where they are proposed");
+    let length = u32::try_from(value.len()).expect("the value size is checked when it is proposed");
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(value);
 }

@@ -85,7 +85,7 @@ pub enum Effect {
 
 /// The value exceeds [`VALUE_BYTES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a value of {0} bytes is longer than {VALUE_BYTES_MAX}")]
+#[error("a Paxos value of {0} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes")]
 pub struct TooLong(pub usize);
 
 /// One node's Paxos state: its acceptor, if it has a vote, and its current proposal, if any.
@@ -140,7 +140,7 @@ impl Decide {
     }
 
     /// Proposes `value` for the current epoch, replacing this node's earlier proposal. Ends with
-    /// [`Effect::Decided`] or, by `until`, with [`Effect::Failed`].
+    /// [`Effect::Decided`] or, by `deadline`, with [`Effect::Failed`].
     ///
     /// # Errors
     /// [`TooLong`] if `value` is too large. Nothing changes in that case.
@@ -174,7 +174,7 @@ impl Decide {
         }
     }
 
-    /// Handles a message from an authenticated peer. `judge` validates a proposed value against this node's
+    /// Handles a message from an authenticated peer. `validate` validates a proposed value against this node's
     /// knowledge, and returns the reason if it is invalid.
     pub fn receive(
         &mut self,

@@ -40,7 +40,7 @@ pub(super) struct Proposal {
     pub(super) until: MonoMicros,
     /// The ballot in which `value` was previously accepted, if it was adopted.
     bound: Option<Ballot>,
-    /// Whether a majority has promised. From then on, `answered` counts acceptances.
+    /// Whether a majority has promised. From then on, `granted` counts acceptances.
     has_promises: bool,
     answered: BTreeSet<NodeId>,
     refused: BTreeMap<NodeId, Refusal>,

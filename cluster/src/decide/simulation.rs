@@ -11,7 +11,7 @@ use std::collections::BinaryHeap;
 
 use super::*;
 
-/// Default number of simulated worlds. `GYRE_DECIDE_WORLDS` overrides it.
+/// Default number of simulated worlds. `GYRE_PAXOS_WORLDS` overrides it.
 const WORLDS: u64 = 20_000;
 /// Number of worlds within which each planted bug must be found.
 const WORLDS_WITH_BUG: u64 = 20_000;
@@ -225,7 +225,7 @@ impl World {
         }
     }
 
-    /// Whether losing `disk` leaves an intact majority in every acceptor set that still matters: those of
+    /// Whether losing `disk_id` leaves an intact majority in every acceptor set that still matters: those of
     /// epochs that some node has yet to learn, and those proposed for the next epoch.
     fn can_lose(&self, disk: Voter) -> bool {
         let known = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
@@ -291,14 +291,14 @@ impl World {
     }
 
     fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let mut message = DecideMessage::decode(bytes).expect("what is sent can be read");
+        let mut message = DecideMessage::decode(bytes).expect("an encoded message decodes");
         if let (Bug::IgnoresAccepted, Content::Promise { accepted, .. }) = (self.bug, &mut message.content) {
             *accepted = None;
         }
         let (proposed, doubt, epoch) = (std::mem::take(&mut self.proposed), self.doubt, message.epoch);
         let judge = |value: &[u8]| {
             let is_true = proposed[&(epoch, value.to_vec())].is_true_for(id(to), doubt);
-            if is_true { Ok(()) } else { Err("it is not so".to_string()) }
+            if is_true { Ok(()) } else { Err("validation failed".to_string()) }
         };
         let mut effects = Vec::new();
         if let Some(core) = &mut self.nodes[to].core {
@@ -327,7 +327,7 @@ impl World {
                     }
                 }
                 Effect::Send { to, message } => {
-                    assert_ne!(to, id(at), "a node does not talk to itself");
+                    assert_ne!(to, id(at), "a node must not send to itself");
                     self.send(at, to, &message);
                 }
                 Effect::Tell(node) => self.tell(index(node), self.nodes[at].epoch),
@@ -370,12 +370,12 @@ impl World {
             return;
         }
         let Some(proposed) = self.proposed.get(&(epoch, value.clone())) else {
-            self.error = Some(format!("nobody proposed the value of epoch {epoch}"));
+            self.error = Some(format!("the value of epoch {epoch} was never proposed"));
             return;
         };
         let consent = self.voters[at].iter().filter(|voter| proposed.is_true_for(voter.node, self.doubt));
         if consent.count() <= self.voters[at].len() / 2 {
-            self.error = Some(format!("no majority consented to the value of epoch {epoch}"));
+            self.error = Some(format!("no majority validated the value of epoch {epoch}"));
         }
         self.voters.push(proposed.voters.clone());
         self.decided.push(value);
@@ -404,12 +404,12 @@ fn setting(name: &str, default: u64) -> u64 {
 
 #[test]
 fn every_epoch_has_one_value_and_faults_that_end_let_the_next_be_decided() {
-    let first = setting("GYRE_DECIDE_SEED", 0);
+    let first = setting("GYRE_PAXOS_SEED", 0);
     let mut epochs = 0;
-    for seed in first..first + setting("GYRE_DECIDE_WORLDS", WORLDS) {
+    for seed in first..first + setting("GYRE_PAXOS_WORLDS", WORLDS) {
         match World::new(seed, Bug::None).run() {
             Ok(decided) => epochs += decided,
-            Err(error) => panic!("world GYRE_DECIDE_SEED={seed}: {error}"),
+            Err(error) => panic!("failed with GYRE_PAXOS_SEED={seed}: {error}"),
         }
     }
     eprintln!("{epochs} epochs were decided");
@@ -421,7 +421,7 @@ fn deliberate_bugs_are_found() {
         let has_two_values =
             |seed: &u64| World::new(*seed, bug).run().is_err_and(|error| error.contains("two values"));
         let found = (0..WORLDS_WITH_BUG).find(has_two_values);
-        assert!(found.is_some(), "{bug:?} is not found");
-        eprintln!("{bug:?} is found in world {found:?}");
+        assert!(found.is_some(), "planted bug {bug:?} was not detected");
+        eprintln!("planted bug {bug:?} was detected with seed {found:?}");
     }
 }

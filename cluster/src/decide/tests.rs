@@ -47,7 +47,7 @@ impl Calm {
                 Effect::Send { to, message } if !self.silent.contains(&to) => {
                     by = to.0;
                     let is_doubtful = self.doubtful.contains(&to);
-                    let judge = |_: &[u8]| if is_doubtful { Err("I hear it".into()) } else { Ok(()) };
+                    let judge = |_: &[u8]| if is_doubtful { Err("the node is alive".into()) } else { Ok(()) };
                     self.node(by).receive(NodeId(at), message, &judge, &mut effects);
                 }
                 Effect::Send { .. } => {}
@@ -95,12 +95,12 @@ fn what_was_decided_is_found_again_even_by_those_who_doubt_it() {
 fn a_proposal_that_a_majority_sees_to_be_untrue_fails_with_their_reasons() {
     let mut three = Calm::of(3);
     three.doubtful = [NodeId(2)].into();
-    assert_eq!(three.propose(1, 10, "a"), decided("a"), "one alone cannot prevent it");
+    assert_eq!(three.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
     let mut three = Calm::of(3);
     three.doubtful = [NodeId(2), NodeId(3)].into();
     let outcome = three.propose(1, 10, "a");
     let [Effect::Failed(standing)] = outcome.as_slice() else { panic!("{outcome:?}") };
-    assert_eq!(standing.refused[&NodeId(3)], Refusal::Untrue("I hear it".into()));
+    assert_eq!(standing.refused[&NodeId(3)], Refusal::Untrue("the node is alive".into()));
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn nothing_is_promised_before_it_is_saved_and_a_restart_keeps_it() {
     assert!(matches!(effects.as_slice(), [Effect::Save(_)]), "one save at a time: {effects:?}");
     effects.clear();
     voter.saved(false, &mut effects);
-    let [Effect::Save(document)] = effects.as_slice() else { panic!("a failed save answers nobody") };
+    let [Effect::Save(document)] = effects.as_slice() else { panic!("a failed save must not release replies") };
     let mut restarted = Decide::start(me, 7, voters(3), Some(document)).unwrap();
     let document = document.clone();
     effects.clear();

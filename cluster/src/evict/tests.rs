@@ -61,7 +61,7 @@ impl Node {
                 self.evictor.evicted(1);
             }
         }
-        panic!("it never rests");
+        panic!("the evictor never became idle");
     }
 }
 
@@ -148,7 +148,7 @@ fn whether_a_node_is_full_does_not_depend_on_whose_keys_expire() {
     assert!(!node.run().is_overweight, "other nodes evict them");
     node.led = SlotSet::all();
     node.set(0..11_990, None);
-    assert!(node.run().is_overweight, "those that may go are too few");
+    assert!(node.run().is_overweight, "too few keys are evictable");
 }
 
 #[test]

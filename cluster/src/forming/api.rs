@@ -117,14 +117,14 @@ pub enum Waiting {
     #[error("done: this node belongs to a cluster")]
     Done,
     /// A seed cannot be reached.
-    #[error("no peer answers at seed {addr}, which node {named_by:?} names")]
+    #[error("cannot reach seed {addr}, which is in the seed list of node {named_by:?}")]
     Seed {
         addr: Endpoint,
         /// The node that is configured with this seed.
         named_by: NodeId,
     },
     /// A required node is unresponsive.
-    #[error("node {node:?} is connected to the seeds but does not answer here")]
+    #[error("node {node:?} is connected to the seeds but does not respond to this node")]
     Silent { node: NodeId },
     /// A required node is configured with a different replication factor.
     #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]

@@ -98,20 +98,20 @@ pub enum FormingMessage {
 pub enum Refusal {
     /// The node's ID belongs to a live member, or to one that has left.
     #[error(
-        "node id {id} is that of another process of the cluster, or of a member that left; give this node another one \
+        "node ID {id} belongs to another process in the cluster, or to a member that has left; give this node a new ID \
          (change or remove --node-id, and remove its data directory)"
     )]
     IdTaken { id: NodeId },
     /// The node is configured with a different cluster name.
-    #[error("the cluster is named {cluster:?}, this node was configured for {node:?}")]
+    #[error("the cluster is named {cluster:?}, but this node is configured for {node:?}")]
     ClusterName { cluster: String, node: String },
     /// The cluster has reached its maximum number of members.
-    #[error("the cluster is full")]
+    #[error("the cluster has reached its maximum number of members")]
     Full,
     /// The cluster already exists, and the node holds data from another cluster.
     #[error(
-        "its seeds belong to a cluster that exists ({cluster:032x}), and a directory with data joins none: name only nodes \
-         that are started with --new-cluster, too, or no seeds at all"
+        "its seeds belong to an existing cluster ({cluster:032x}), which a node with data from another cluster cannot join: \
+         list only seeds that are also started with --new-cluster, or no seeds"
     )]
     HasData { cluster: u128 },
 }

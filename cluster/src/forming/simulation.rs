@@ -12,7 +12,7 @@ use fastrand::Rng;
 use super::*;
 use crate::ring::VNODES_DEFAULT;
 
-/// Default number of simulated worlds. `GYRE_FORMING_WORLDS` overrides it.
+/// Default number of simulated worlds. `GYRE_BOOTSTRAP_WORLDS` overrides it.
 const WORLDS: u64 = 300;
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
@@ -354,7 +354,7 @@ impl World {
     }
 
     fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
-        let message = FormingMessage::decode(bytes).expect("what is sent can be read");
+        let message = FormingMessage::decode(bytes).expect("an encoded message decodes");
         let from = self.processes[from].id;
         if !matches!(self.processes[to].role, Role::Member) {
             return self.feed(to, Event::Message { from, message });
@@ -402,14 +402,14 @@ impl World {
                         self.after(delay, Happening::Linked { from: index, life, to, is_seed: false });
                     }
                 }
-                Effect::Refused(refusal) => panic!("{:?} was refused: {refusal}", self.processes[index].id),
+                Effect::Refused(refusal) => panic!("{:?} was rejected: {refusal}", self.processes[index].id),
             }
         }
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: &FormingMessage) {
-        let Some(to) = self.index_of(to) else { panic!("a message to a node that never was") };
-        assert_ne!(from, to, "a node does not talk to itself");
+        let Some(to) = self.index_of(to) else { panic!("a message to an unknown node") };
+        assert_ne!(from, to, "a node must not send to itself");
         let is_cut = !self.processes[from].links.contains(&to);
         if is_cut || (self.has_faults() && self.rng.u64(..100) < self.drop_percent) {
             return;
@@ -442,7 +442,7 @@ impl World {
         for (index, process) in self.processes.iter().enumerate() {
             let waiting = self.waiting(index);
             let belongs = topologies.get(&index).is_some_and(|own| own.members.contains_key(&process.id));
-            assert!(belongs, "process {index} belongs to nothing: {waiting}");
+            assert!(belongs, "process {index} has not joined a cluster: {waiting}");
         }
     }
 }
@@ -501,12 +501,12 @@ fn leads_to(lists: &[Vec<usize>], node: usize, root: usize) -> bool {
 #[test]
 fn fresh_nodes_end_in_one_cluster_whatever_fails() {
     let worlds =
-        std::env::var("GYRE_FORMING_WORLDS").ok().and_then(|text| text.parse().ok()).unwrap_or(WORLDS);
-    let first = std::env::var("GYRE_FORMING_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+        std::env::var("GYRE_BOOTSTRAP_WORLDS").ok().and_then(|text| text.parse().ok()).unwrap_or(WORLDS);
+    let first = std::env::var("GYRE_BOOTSTRAP_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     for seed in first..first + worlds {
         let outcome = std::panic::catch_unwind(|| World::new(seed).run());
         if let Err(panic) = outcome {
-            eprintln!("formation failed in world GYRE_FORMING_SEED={seed}");
+            eprintln!("bootstrap failed with GYRE_BOOTSTRAP_SEED={seed}");
             std::panic::resume_unwind(panic);
         }
     }

@@ -141,7 +141,7 @@ fn a_promise_binds_until_the_proposer_ends_the_try() {
     let first = ballot(2, 1, 1);
     let effects = step(&mut forming, 1, propose(first));
     let saved = Promise { ballot: first, addr: address(9) };
-    assert_eq!(effects[0], Effect::SavePromise(saved), "on disk before it is said");
+    assert_eq!(effects[0], Effect::SavePromise(saved), "the promise is persisted before it is sent");
     assert_eq!(said(&effects), [&FormingMessage::Accept { ballot: first }]);
     let again = step(&mut forming, 2, propose(first));
     assert!(said(&again) == [&FormingMessage::Accept { ballot: first }] && !again.contains(&effects[0]));
@@ -155,7 +155,7 @@ fn a_promise_binds_until_the_proposer_ends_the_try() {
     step(&mut forming, 3_600_003, message(2, status(2, 1, 9, 1, &[])));
     let released = step(&mut forming, 3_600_004, propose(other));
     assert_eq!(said(&released), [&FormingMessage::Accept { ballot: other }]);
-    assert!(step(&mut forming, 3_600_005, propose(first)).is_empty(), "a try that is over gets no promise");
+    assert!(step(&mut forming, 3_600_005, propose(first)).is_empty(), "an ended attempt gets no promise");
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_promise_survives_a_restart_and_ends_with_the_proposers() {
     let promise = Promise { ballot: ballot(2, 4, 1), addr: address(2) };
     let saved = Some(Promise::decode(&promise.encode()).unwrap());
     let (mut forming, effects) = start(options(5, 2, &[]), saved);
-    assert!(effects.is_empty(), "not even alone may it form a cluster");
+    assert!(effects.is_empty(), "the promise also forbids a single-node cluster");
     let dial = Effect::Dial { node: NodeId(2), addr: address(2) };
     assert!(step(&mut forming, 100, Event::Tick).contains(&dial));
     assert_eq!(forming.waiting(at(100)), Waiting::Promise(Box::new(promise)));
@@ -196,7 +196,7 @@ fn a_proposer_yields_to_a_lower_id_and_never_to_a_higher() {
     let effects = step(&mut forming, 600, propose(lower));
     assert_eq!(said(&effects), [&FormingMessage::Accept { ballot: lower }]);
     let effects = step(&mut forming, 700, message(6, FormingMessage::Accept { ballot: own }));
-    assert!(!forming.is_done() && said(&effects).is_empty(), "its own try is over");
+    assert!(!forming.is_done() && said(&effects).is_empty(), "its own attempt has ended");
 }
 
 /// Node 5 at the moment it proposes. Its seeds 6 and 7 list all three nodes, and node 8 is outside the core.
@@ -207,7 +207,7 @@ fn proposer_of_three() -> (Forming, Ballot, u64) {
     for ms in (0..=10 * SETTLE_MS).step_by(100) {
         let effects = keep_alive(&mut forming, ms);
         if let Some(FormingMessage::Propose { ballot, .. }) = said(&effects).first() {
-            assert_eq!(said(&effects).len(), 3, "the guest is asked too");
+            assert_eq!(said(&effects).len(), 3, "the node outside the core is invited too");
             return (forming, *ballot, ms);
         }
     }
@@ -236,9 +236,9 @@ fn a_proposer_forms_nothing_without_everyone_in_its_core() {
         }
         assert!(!forming.is_done());
     }
-    assert_eq!(ended, ballot.attempt, "and then says that the try is over");
+    assert_eq!(ended, ballot.attempt, "its status reports that the attempt has ended");
     step(&mut forming, since + ATTEMPT_MS + 400, message(7, FormingMessage::Accept { ballot }));
-    assert!(!forming.is_done(), "a promise that comes too late forms nothing");
+    assert!(!forming.is_done(), "a late promise does not create a cluster");
 }
 
 #[test]
@@ -247,12 +247,12 @@ fn a_guest_that_does_not_answer_is_left_out() {
     for id in [6, 7] {
         step(&mut forming, since, message(id, FormingMessage::Accept { ballot }));
     }
-    assert!(!forming.is_done(), "it is waited for");
+    assert!(!forming.is_done(), "the proposer waits for the node outside the core");
     keep_alive(&mut forming, since + PATIENCE_MS - 1);
     let effects = step(&mut forming, since + PATIENCE_MS, Event::Tick);
     let Effect::Join { topology, .. } = &effects[0] else { panic!("{effects:?}") };
     assert_eq!(topology.plan.rings().requests.members(), [5, 6, 7].map(NodeId));
-    assert_eq!(said(&effects).len(), 2, "those that promised are told");
+    assert_eq!(said(&effects).len(), 2, "the nodes that promised receive the topology");
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_node_that_lost_its_disk_gets_its_seat_back_empty_as_a_later_incarnation() {
     let effects = step(&mut forming, 1, formed);
     let [ask @ FormingMessage::Admit { .. }] = said(&effects)[..] else { panic!("{effects:?}") };
     let (changed, answer) = greet(&mut topology, NodeId(1), ask);
-    assert!(!changed.any(), "an incarnation that has been may not have the seat");
+    assert!(!changed.any(), "an already used incarnation is not readmitted");
     assert_eq!(answer, Some(FormingMessage::Document(Box::new(topology.clone()))));
 
     let effects = step(&mut forming, 2, document(&topology));
@@ -286,8 +286,8 @@ fn a_node_that_lost_its_disk_gets_its_seat_back_empty_as_a_later_incarnation() {
     assert!(!forming.is_done());
     let stale = topology.clone();
     let (changed, _) = greet(&mut topology, NodeId(1), &ask);
-    assert!(changed.members && !changed.plan, "nothing moves");
-    assert!(!greet(&mut topology, NodeId(1), &ask).0.any(), "asking twice changes nothing");
+    assert!(changed.members && !changed.plan, "the plan does not change");
+    assert!(!greet(&mut topology, NodeId(1), &ask).0.any(), "admission is idempotent");
     // A member with a stale topology receives the same request.
     assert_eq!(said(&step(&mut forming, 3, document(&stale))), [&ask]);
     let effects = step(&mut forming, 4, document(&topology));
@@ -326,7 +326,7 @@ fn a_node_with_data_of_another_cluster_forms_one_and_joins_none() {
     let promise = Promise { ballot: Ballot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
     let (mut forming, _) = start(with_data(), Some(promise));
     step(&mut forming, 1, document);
-    assert!(forming.is_done(), "it has taken part in forming this one");
+    assert!(forming.is_done(), "it took part in this cluster's bootstrap");
 }
 
 #[test]
@@ -351,7 +351,7 @@ fn nodes_of_other_settings_are_refused_by_name() {
     let mut topology = Topology::form(9, "test", 3, [member(NodeId(2), 2, 1)]);
     let admit = FormingMessage::Admit { member: Box::new(member(NodeId(1), 1, 1)) };
     let (changed, answer) = greet(&mut topology, NodeId(7), &admit);
-    assert!(!changed.any() && answer.is_none(), "nobody asks for another");
+    assert!(!changed.any() && answer.is_none(), "a node cannot request admission for another node");
 }
 
 #[test]

@@ -112,7 +112,7 @@ fn a_long_message_leaves_room_for_shorter_ones() {
     while !writer.write_chunk(&mut short, Hlc(0), &mut Vec::new()) {}
     assert!(writer.has_room_for(1_000_000));
     let _others = [writer.begin(1, Vec::new(), pattern(1)), writer.begin(1, Vec::new(), pattern(1))];
-    assert!(!writer.has_room_for(1), "nor are there too many");
+    assert!(!writer.has_room_for(1), "the number of open messages is limited too");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_peer_cannot_open_more_than_the_link_allows() {
     reassembler.next(&chunk(0, 2_000_000)).unwrap();
     reassembler.next(&chunk(1, 900_000)).unwrap();
     assert_eq!(reassembler.next(&chunk(2, 300_000)), Err(FrameError::TooMuchOpen));
-    assert!(buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX, "memory follows what arrived");
+    assert!(buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX, "memory is proportional to the bytes received");
     assert!(Reassembler::new(SMALL).next(&chunk(0, 2_000_001)).is_err());
 }
 

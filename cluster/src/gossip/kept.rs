@@ -6,7 +6,7 @@ use crate::wire::{Malformed, Reader, put_count};
 
 /// Maximum number of targets listed.
 const NAMED_MAX: usize = 16;
-const _: () = assert!(2 + 8 * NAMED_MAX < ENTRY_BYTES_MAX, "all of it is one entry");
+const _: () = assert!(2 + 8 * NAMED_MAX < ENTRY_BYTES_MAX, "the list must fit in one gossip entry");
 
 /// The nodes for which a hint holder has hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -107,7 +107,7 @@ impl GossipMessage {
             put_id(out, delta.id);
             put_varint(out, delta.incarnation);
             put_varint(out, delta.after);
-            out.push(u8::try_from(delta.entries.len()).expect("a node has few entries"));
+            out.push(u8::try_from(delta.entries.len()).expect("a node has at most ENTRIES_MAX entries"));
             delta.entries.iter().for_each(|entry| entry.encode(out));
         }
     }

@@ -27,7 +27,7 @@
 //! # Failure detection
 //! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and verdicts are not
 //! gossiped. A member is marked up on the first new heartbeat received from it directly, or on the second one
-//! relayed by other nodes: see `Peer::beat`. After a local process pause, failure detection is suspended for
+//! relayed by other nodes: see `Peer::record_heartbeat`. After a local process pause, failure detection is suspended for
 //! a while, and silence is measured from the end of the pause.
 //!
 //! # The topology

@@ -65,7 +65,7 @@ impl Arrivals {
         Arrivals { arrived_at: now, heard_at: now, older: Half::default(), newer }
     }
 
-    /// Records a newer heartbeat at `now`. If `is_gap`, the time since the previous one is added to the
+    /// Records a newer heartbeat at `now`. If `is_sample`, the time since the previous one is added to the
     /// window.
     pub fn heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_gap: bool) {
         if is_gap {
@@ -174,7 +174,7 @@ mod tests {
         let (arrivals, _) = with_gaps([1_000; 99].into_iter().chain([600_000]));
         let mean = arrivals.mean_ms(1_000);
         assert!(mean < 1_200.0, "one outage must not make the detector slow: {mean}");
-        assert!(mean > 1_050.0, "but it counts: {mean}");
+        assert!(mean > 1_050.0, "but the outage still raises the mean: {mean}");
     }
 
     #[test]
@@ -182,7 +182,7 @@ mod tests {
         let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 100]));
         assert!(close(arrivals.mean_ms(1_000), 1_000.0));
         let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 25]));
-        assert!(arrivals.mean_ms(1_000) > 3_000.0, "and remembers at least fifty");
+        assert!(arrivals.mean_ms(1_000) > 3_000.0, "the window holds at least 50 gaps");
     }
 
     #[test]

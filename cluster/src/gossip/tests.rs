@@ -99,7 +99,7 @@ fn deliver(
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     assert!(bytes.len() <= MESSAGE_BYTES_MAX);
-    let message = GossipMessage::decode(&bytes).expect("what is sent can be read");
+    let message = GossipMessage::decode(&bytes).expect("an encoded message decodes");
     let mut effects = Vec::new();
     to.receive(now, from, &message, &mut effects);
     let (mut messages, others) = split(effects);
@@ -112,7 +112,7 @@ fn exchange(nodes: &mut [Gossip], from: usize, to: usize, now: MonoMicros) -> (V
     let (a, b) = (own(&nodes[from]), own(&nodes[to]));
     let syn = nodes[from].syn();
     let (ack, mut at_b) = deliver(&mut nodes[to], a, &syn, now);
-    let (ack2, at_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN is answered"), now);
+    let (ack2, at_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN gets an ACK"), now);
     if let Some(ack2) = ack2 {
         let (nothing, more) = deliver(&mut nodes[to], a, &ack2, now);
         assert_eq!(nothing, None);
@@ -168,7 +168,7 @@ fn a_quiet_exchange_has_no_third_step_and_no_entries() {
     let (ack, _) = deliver(&mut nodes[1], id(1), &syn, at(10));
     let ack = ack.unwrap();
     assert!(ack.deltas.is_empty());
-    assert_eq!(ack.digests.len(), 1, "only the answerer's own: {ack:?}");
+    assert_eq!(ack.digests.len(), 1, "only the responder's own digest: {ack:?}");
     assert_eq!(deliver(&mut nodes[0], id(2), &ack, at(20)).0, None);
 }
 
@@ -277,7 +277,7 @@ fn after_a_local_pause_nobody_is_judged_until_they_had_time_to_be_heard() {
     beat(&mut nodes, 1, 0, 0, 120_000);
     assert_eq!(alone(&mut nodes[0], 180_000, 198_000), []);
     let downs = alone(&mut nodes[0], 199_000, 220_000);
-    assert!(matches!(downs[..], [(199_000, Effect::Down { .. })]), "silence counts from the end: {downs:?}");
+    assert!(matches!(downs[..], [(199_000, Effect::Down { .. })]), "measured from the end of the pause: {downs:?}");
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn a_node_that_says_it_stops_is_down_at_once_until_it_starts_again() {
     nodes[1].set_about(START, About { is_stopping: true, ..about(2) });
     let (_, at_a) = exchange(&mut nodes, 1, 0, START);
     assert_eq!(at_a, [Effect::Down { peer: id(2), cause: Cause::Stopping }]);
-    assert_eq!(beat(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not bring it up");
+    assert_eq!(beat(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not mark it up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
     let (_, at_a) = exchange(&mut nodes, 1, 0, at(11_000));
     assert_eq!(at_a, [Effect::Up { peer: id(2) }]);
@@ -390,7 +390,7 @@ fn a_node_whose_disk_is_full_lives_and_is_known_to_take_nothing() {
         let (_, at_a) = exchange(&mut nodes, 1, 0, START);
         assert_eq!(at_a, [Effect::Room { peer: id(2), has_room }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
-        assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "said once");
+        assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
 }
 
@@ -444,13 +444,13 @@ fn a_process_that_becomes_a_later_incarnation_is_heard_again() {
     nodes[1] = copies.remove(1);
     let heard = |nodes: &[Gossip]| nodes[1].peer(id(1), START).unwrap().heartbeat.incarnation;
     exchange(&mut nodes, 0, 1, START);
-    assert_eq!(heard(&nodes), 5, "another process was that");
+    assert_eq!(heard(&nodes), 5, "the other process had a higher incarnation");
     nodes[0].set_incarnation(7);
     nodes[0].set_incarnation(2);
     tick(&mut nodes, 0, at(1_000));
     exchange(&mut nodes, 0, 1, START);
     assert_eq!(heard(&nodes), 7);
-    assert!(nodes[1].peer(id(1), START).unwrap().about.is_some(), "and all that it says of itself");
+    assert!(nodes[1].peer(id(1), START).unwrap().about.is_some(), "its state has arrived too");
 }
 
 #[test]
@@ -483,7 +483,7 @@ fn a_round_takes_three_live_peers_and_now_and_then_one_that_is_down() {
         let (messages, others) = tick(&mut nodes, 0, at(ms));
         assert_eq!(others, []);
         let to: std::collections::BTreeSet<NodeId> = messages.iter().map(|(to, _)| *to).collect();
-        assert_eq!(to.len(), messages.len(), "nobody twice");
+        assert_eq!(to.len(), messages.len(), "no peer is contacted twice");
         live += to.iter().filter(|to| to.0 <= 9).count();
         down += to.iter().filter(|to| to.0 > 9).count();
         rounds += 1;
@@ -518,7 +518,7 @@ fn ticks_that_come_too_often_do_not_make_rounds() {
     assert_eq!(rounds, 10);
     assert_eq!(nodes[0].due_at(), at(10_000));
     tick(&mut nodes, 0, at(13_500));
-    assert_eq!(nodes[0].due_at(), at(14_500), "rounds missed are not made up for");
+    assert_eq!(nodes[0].due_at(), at(14_500), "missed rounds are skipped");
 }
 
 #[test]

@@ -28,12 +28,12 @@ fn heard(node: NodeId) -> u64 {
 
 type Outcome = Result<Peer, HandshakeError>;
 
-/// Runs a handshake, delivering `piece` bytes at a time. Returns the dialer's and the acceptor's outcome.
+/// Runs a handshake, delivering `read_size` bytes at a time. Returns the dialer's and the acceptor's outcome.
 fn run(dialler: (&Identity, &Secret), acceptor: (&Identity, &Secret), piece: usize) -> (Outcome, Outcome) {
     run_with(dialler, acceptor, piece, Handshake::welcome)
 }
 
-/// Like [`run`], but `last_word` writes the acceptor's final message.
+/// Like [`run`], but `finish` writes the acceptor's final message.
 fn run_with(
     dialler: (&Identity, &Secret),
     acceptor: (&Identity, &Secret),
@@ -149,7 +149,7 @@ fn of_two_processes_of_one_node_the_later_one_ends_whoever_dials() {
     assert_eq!(run((&young, &key), (&old, &key), 100), (Err(taken.clone()), Err(twin)));
     let (dialler, acceptor) = run((&old, &key), (&young, &key), 100);
     assert_eq!(acceptor, Err(taken));
-    assert_eq!(dialler, Err(HandshakeError::Malformed), "it hears nothing more, and goes on");
+    assert_eq!(dialler, Err(HandshakeError::Malformed), "the older process gets no reply and keeps running");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_proof_cannot_be_reflected() {
     let mut welcome = Vec::new();
     put_message(WELCOME, &proof[HEAD_BYTES + 8..], &mut welcome);
     assert_eq!(dialled.receive(&welcome, &heard, &mut out), Err(HandshakeError::WrongSecret));
-    assert_eq!(dialled.receive(&welcome, &heard, &mut out), Err(HandshakeError::Malformed), "it stays over");
+    assert_eq!(dialled.receive(&welcome, &heard, &mut out), Err(HandshakeError::Malformed), "a failed handshake stays failed");
 }
 
 #[test]

@@ -325,7 +325,7 @@ impl Replay {
         stats.iter().map(status).collect()
     }
 
-    /// Whether the record may be deleted: this node was only a fallback, and has no cell of its own in it.
+    /// Whether the record may be deleted: this node was only a fallback, and has no counter or sibling cell in it.
     fn may_forget(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_foreign = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());

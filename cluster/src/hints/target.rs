@@ -143,7 +143,7 @@ impl Target {
         }
     }
 
-    /// Adds `gained` tokens, up to a level of `most`.
+    /// Adds `gained` tokens, up to a level of `capacity`.
     pub(super) fn fill(&mut self, gained: u64, most: u64) {
         self.tokens = self.tokens.saturating_add(gained).min(most);
     }
@@ -178,7 +178,7 @@ impl Target {
         }
     }
 
-    /// Returns the next hint to replay. Hints that `may_go` rejects are skipped until a later pass.
+    /// Returns the next hint to replay. Hints that `is_eligible` rejects are skipped until a later pass.
     pub(super) fn next(&mut self, now: MonoMicros, may_go: impl Fn(&Hint) -> bool) -> Option<Hint> {
         if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKEN {
             return None;
@@ -208,7 +208,7 @@ impl Target {
         }
     }
 
-    /// Requests deletion of the acknowledged hints once there are `enough`, or at the end of a page.
+    /// Requests deletion of the acknowledged hints once there are `batch_size`, or at the end of a page.
     pub(super) fn drop_on(&mut self, node: NodeId, enough: usize, effects: &mut Vec<Effect>) {
         let is_last = self.queue.is_empty() && self.in_flight == 0;
         if self.is_dropping || self.done.is_empty() || (self.done.len() < enough && !is_last) {

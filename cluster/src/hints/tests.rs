@@ -178,11 +178,11 @@ fn a_hint_stays_until_the_target_has_acknowledged() {
     world.wait(10);
     world.step();
     world.step();
-    assert_eq!((world.open.len(), world.pending()), (1, 1), "in flight once, and still there");
+    assert_eq!((world.open.len(), world.pending()), (1, 1), "sent once, and the hint remains");
     world.end(false);
     world.wait(900);
     world.step();
-    assert_eq!((world.open.len(), world.pending()), (0, 1), "left alone after a failure");
+    assert_eq!((world.open.len(), world.pending()), (0, 1), "no retry during the backoff");
     world.wait(200);
     world.step();
     world.step();
@@ -204,7 +204,7 @@ fn a_row_missed_during_its_replay_is_replayed_again() {
     world.end(true);
     world.write("a", 2, &[NodeId(2)]);
     world.step();
-    assert_eq!(world.pending(), 1, "the hint is of another row now");
+    assert_eq!(world.pending(), 1, "the hint now refers to the newer row");
     world.run(10);
     assert_eq!(world.pending(), 0);
     assert_eq!(world.held[&NodeId(2)][&b"a"[..]].base(), version(2));
@@ -222,7 +222,7 @@ fn the_rate_bounds_all_targets_together_and_each_by_its_share() {
     world.run(200);
     for node in [2, 3] {
         let count = world.held[&NodeId(node)].len();
-        assert!((225..=265).contains(&count), "two seconds at 500 a second from four nodes: {count}");
+        assert!((225..=265).contains(&count), "two seconds at a quarter of 500 keys/s: {count}");
     }
     let status = world.handoff.status(world.now, &world.store.hint_stats());
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
@@ -232,8 +232,8 @@ fn the_rate_bounds_all_targets_together_and_each_by_its_share() {
     world.run(200);
     let counts = [2, 3].map(|node| world.held[&NodeId(node)].len());
     let total = counts[0] + counts[1] - before;
-    assert!((900..=1_050).contains(&total), "two seconds at 500 a second: {total}");
-    assert!(counts[0].abs_diff(counts[1]) < 100, "in turns: {counts:?}");
+    assert!((900..=1_050).contains(&total), "two seconds at 500 keys/s: {total}");
+    assert!(counts[0].abs_diff(counts[1]) < 100, "targets are served round-robin: {counts:?}");
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn a_pause_is_not_followed_by_a_flood() {
         }
     });
     let done: usize = world.held.values().map(BTreeMap::len).sum();
-    assert!(done <= REPLAY_RATE_DEFAULT as usize / 10, "{done} in no time");
+    assert!(done <= REPLAY_RATE_DEFAULT as usize / 10, "a burst of {done} keys");
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn foreign_rows_are_forgotten_once_every_owner_has_them_and_own_rows_stay() {
     world.handoff.peer_up(NodeId(2));
     world.run(10);
     let read = |world: &World, key: &str| world.store.read(KeyRef::new(0, key.as_bytes())).unwrap();
-    assert!(!read(&world, &foreign).is_absent(), "another owner has yet to get it");
+    assert!(!read(&world, &foreign).is_absent(), "another replica still lacks the row");
     world.handoff.peer_up(NodeId(3));
     world.run(10);
     assert_eq!(world.pending(), 0);
@@ -313,7 +313,7 @@ fn rows_kept_for_others_are_replayed_only_when_they_have_settled() {
     world.write(&own, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(600);
-    assert_eq!(world.held[&NodeId(2)].keys().collect::<Vec<_>>(), [own.as_bytes()], "its own rows at once");
+    assert_eq!(world.held[&NodeId(2)].keys().collect::<Vec<_>>(), [own.as_bytes()], "rows of its own slots have no delay");
     world.write(&foreign[1], 2, &[NodeId(2)]);
     world.run(500);
     assert_eq!((world.held[&NodeId(2)].len(), world.pending()), (2, 1), "the first has settled");
@@ -371,7 +371,7 @@ fn after_the_window_no_hints_are_kept_and_old_ones_go_with_a_mark() {
     assert_eq!(
         world.other,
         [Effect::Close { target: NodeId(2) }],
-        "down since the start, for all that is known"
+        "a peer that was never seen counts as down since startup"
     );
     assert_eq!((world.pending(), world.store.hint_counts().expired), (0, 1));
     world.write("new", 2, &[NodeId(2), NodeId(3)]);
@@ -425,7 +425,7 @@ fn a_link_that_comes_and_goes_is_tried_ever_more_rarely() {
         }
         world.wait(1_000);
     }
-    assert!(world.held.contains_key(&target), "and served within a minute of its last failure");
+    assert!(world.held.contains_key(&target), "replay resumes within a minute of the last failure");
 }
 
 proptest! {
@@ -460,7 +460,7 @@ proptest! {
             for ((target, key), version) in &missed {
                 let has = world.held.get(target).and_then(|held| held.get(key)).is_some_and(|r| r.base() >= *version);
                 let hints = world.store.hints_page(target.0, None, usize::MAX).unwrap();
-                prop_assert!(has || hints.iter().any(|hint| hint.key == *key), "a hint is gone too early");
+                prop_assert!(has || hints.iter().any(|hint| hint.key == *key), "a hint was deleted too early");
             }
         }
         while !world.open.is_empty() {

@@ -12,45 +12,45 @@
 //! | 2 | Applied | request |
 //! | 3, 4 | Read, Digest | request, level, key |
 //! | 5 | Found | request, record |
-//! | 6 | Digested | request, digest |
+//! | 6 | DigestReply | request, digest |
 //! | 7 | Repair | request, key, record |
-//! | 8 | Modify | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, modify |
-//! | 9 | Modified | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
+//! | 8 | Rmw | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, RMW |
+//! | 9 | RmwResult | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
 //! | 10 | Failed | request, reason, needed, alive or acked |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
 //! | 12 | Scanned | request, next, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
 //! | 14 | Counted | request, { keys, expiring, ttl_ms } by database |
 //! | 15, 16 | ClockRead, ClockReply | request, [clock] |
-//! | 17, 18 | `Horizon`, `HorizonSet` | request, [first database, last database, flush version] |
-//! | 19, 20 | Topology, Forming | payload |
+//! | 17, 18 | Flush, Flushed | request, [first database, last database, flush version] |
+//! | 19, 20 | Topology, Bootstrap | payload |
 //! | 21 | Ping | nonce |
 //! | 22 | Pong | nonce, then nothing or: wall clock u64, time: option of u64 |
 //! | 23 | Gossip | payload |
-//! | 24 | KeepHint | target, version missed, key |
-//! | 25 | Exchange | payload |
-//! | 27 | Underway | request |
-//! | 28 | Routed | epoch |
-//! | 29 | `Overtaken` | request, by a read-modify-write 0 ∣ 1 |
-//! | 30 | `Change` | request, request time, expected digest, two-phase 0 ∣ 1, is strict 0 ∣ 1, then as Apply from the flags on |
-//! | 31 | `Apart` | request |
-//! | 32 | `Held` | request, the replica's ID for the prepared row |
-//! | 33 | `Settle` | request, the ID from `Held`, commit 0 ∣ 1 |
-//! | 34 | `TakeOver` | key hash, request time |
+//! | 24 | StoreHint | target, version missed, key |
+//! | 25 | AntiEntropy | payload |
+//! | 27 | InProgress | request |
+//! | 28 | RoutingEpoch | epoch |
+//! | 29 | Superseded | request, by a read-modify-write 0 ∣ 1 |
+//! | 30 | Cas | request, request time, expected digest, two-phase 0 ∣ 1, is strict 0 ∣ 1, then as Apply from the flags on |
+//! | 31 | Conflict | request |
+//! | 32 | CasPrepared | request, the replica's ID for the prepared row |
+//! | 33 | CasDecision | request, the ID from CasPrepared, commit 0 ∣ 1 |
+//! | 34 | Failover | key hash, request time |
 //! | 35 | Closing | |
-//! | 36 | AskChanges | request time, process, from |
+//! | 36 | ChangesRequest | request time, process, from |
 //! | 37 | Changes | request time, process, next, 0 ∣ 1, { database, key, version } |
-//! | 40 | Purge | payload |
-//! | 41 | Decide | payload |
-//! | 42 | Used | { key hash, reads } |
+//! | 40 | TombstoneGc | payload |
+//! | 41 | RingPaxos | payload |
+//! | 42 | KeyUsage | { key hash, reads } |
 //! | 43, 44 | Prepare, Prepared | request, [the intent] |
 //! | 45 | Cancel | request, transaction |
 //! | 46 | Paxos | request, transaction, Paxos request, 0 ∣ 1 members |
 //! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
-//! | 50 | Channels | request, payload |
-//! | 51 | `Told` | request, reply |
-//! | 52 | Run | request, commands |
+//! | 50 | PubSub | request, payload |
+//! | 51 | RpcReply | request, reply |
+//! | 52 | RunTransaction | request, commands |
 //!
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, for a projection, the
 //! requested element IDs. Kinds are never reused. During a rolling upgrade a node may receive unknown kinds,
@@ -217,16 +217,16 @@ pub enum Message<'a> {
         by_change: bool,
     },
     /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and no newer
-    /// version is known. Answered by [`Message::Applied`], [`Message::Apart`] or [`Message::Failed`].
+    /// version is known. Answered by [`Message::Applied`], [`Message::Conflict`] or [`Message::Failed`].
     Change {
         request: RequestId,
-        /// When the RMW was requested: the time in its [`Message::Modify`] or, for the sender's own client,
+        /// When the RMW was requested: the time in its [`Message::Rmw`] or, for the sender's own client,
         /// the row's timestamp.
         asked_at: Hlc,
         /// The expected digest: that of the record from which the row was computed.
         made_from: u64,
-        /// Whether to only prepare the row until a [`Message::Settle`] commits it. The reply is then
-        /// [`Message::Held`].
+        /// Whether to only prepare the row until a [`Message::CasDecision`] commits it. The reply is then
+        /// [`Message::CasPrepared`].
         holds: bool,
         quorums: Quorums,
         row: Row<'a>,
@@ -236,20 +236,20 @@ pub enum Message<'a> {
     /// The row is prepared and its key locked, for a limited time.
     Held {
         request: RequestId,
-        /// The ID by which the [`Message::Settle`] must refer to the row.
+        /// The ID by which the [`Message::CasDecision`] must refer to the row.
         held: RequestId,
     },
-    /// Commit or abort the prepared row of a [`Message::Held`]. A commit is answered by [`Message::Applied`]
+    /// Commit or abort the prepared row of a [`Message::CasPrepared`]. A commit is answered by [`Message::Applied`]
     /// or [`Message::Failed`]; an abort is not answered.
     Settle { request: RequestId, held: RequestId, is_decided: bool },
     /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction only reads. Answered by
-    /// [`Message::Prepared`], by [`Message::Apart`] if a key has changed, or by [`Message::Failed`].
+    /// [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
     /// The keys are unchanged since the transaction read them, and remain so until it is decided.
     Prepared { request: RequestId },
     /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not answered.
     Cancel { request: RequestId, transaction: TransactionId },
-    /// A step towards the decision of a transaction. Answered by [`Message::Voted`] or [`Message::Failed`].
+    /// A step toward the decision of a transaction. Answered by [`Message::Voted`] or [`Message::Failed`].
     Paxos {
         request: RequestId,
         transaction: TransactionId,
@@ -261,7 +261,7 @@ pub enum Message<'a> {
     Voted { request: RequestId, reply: PaxosReply },
     /// Delete the record of a transaction: no node needs its decision any more. Not answered.
     Forget { transaction: TransactionId },
-    /// Send the record of this key, or the [requested projection](gyre_storage::Extent). Answered by
+    /// Send the record of this key, or the [requested projection](gyre_storage::Projection). Answered by
     /// [`Message::Found`] or [`Message::Failed`]. The `level` determines whether the read waits for the
     /// intents of transactions.
     Read { request: RequestId, level: Level, key: KeyRef<'a> },
@@ -271,7 +271,7 @@ pub enum Message<'a> {
         /// The record, perhaps absent.
         record: Record,
     },
-    /// Send the digest of the record of this key. Answered by [`Message::Digested`].
+    /// Send the digest of the record of this key. Answered by [`Message::DigestReply`].
     Digest { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The digest of the record of a key.
     Digested {
@@ -287,7 +287,7 @@ pub enum Message<'a> {
         /// The rows, as a record.
         record: Record,
     },
-    /// Execute this RMW as the key's primary. Answered by [`Message::Modified`] or [`Message::Failed`].
+    /// Execute this RMW as the key's primary. Answered by [`Message::RmwResult`] or [`Message::Failed`].
     Modify {
         request: RequestId,
         key: KeyRef<'a>,
@@ -304,11 +304,11 @@ pub enum Message<'a> {
         levels: Levels,
         modify: Modify<'a>,
     },
-    /// Primary failover: from now on, reject the RMWs requested up to `asked_at` on keys with this hash. Not
+    /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash. Not
     /// answered.
     TakeOver { key_hash: u64, asked_at: Hlc },
     /// Graceful shutdown of this link. The sender has not started, and will not start, any
-    /// [`Message::Modify`] that it has not answered yet.
+    /// [`Message::Rmw`] that it has not answered yet.
     Closing,
     /// The outcome of an RMW.
     Modified {
@@ -347,7 +347,7 @@ pub enum Message<'a> {
     ClockRead { request: RequestId },
     /// The sender's clock, which is past every version that it has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
-    /// Delete every row of `databases` up to `version`. Answered by [`Message::HorizonSet`].
+    /// Delete every row of `databases` up to `version`. Answered by [`Message::Flushed`].
     Horizon {
         request: RequestId,
         databases: Databases,
@@ -388,11 +388,12 @@ pub enum Message<'a> {
         changes: Changes,
     },
     /// A pub/sub message ([`crate::channels`]). For the shell, not for the coordinator. Answered by
-    /// [`Message::Told`], unless the request is [`RequestId::NONE`].
+    /// [`Message::RpcReply`], unless the request is [`RequestId::NONE`].
     Channels { request: RequestId, bytes: &'a [u8] },
-    /// Run these commands as one transaction, for a client of the sender. For the shell, not for the coordinator. Answered by [`Message::Told`].
+    /// Run these commands as one transaction, for a client of the sender. For the shell, not for the coordinator.
+    /// Answered by [`Message::RpcReply`].
     Run { request: RequestId, bytes: &'a [u8] },
-    /// The reply to a [`Message::Channels`] or a [`Message::Run`].
+    /// The reply to a [`Message::PubSub`] or a [`Message::RunTransaction`].
     Told { request: RequestId, bytes: &'a [u8] },
     /// A liveness probe. For the shell, not for the coordinator.
     Ping {

@@ -51,7 +51,7 @@ pub struct BitStep {
     pub operand: i64,
 }
 
-/// Bytes of a [`BitStep`] in a [`Modify::BitField`](super::Modify::BitField).
+/// Bytes of a [`BitStep`] in a [`Rmw::BitField`](super::Rmw::BitField).
 const STEP_BYTES: usize = 20;
 
 impl BitField {

@@ -6,9 +6,9 @@
 //! context   base (hlc u64, node u64) | version vector (see storage/src/siblings/wire.rs)
 //! ```
 //! Integers are little-endian. The key tag names key and database; the check is a hash over the cluster's id and
-//! everything else. So a token that was cut, damaged, made up or brought from another cluster is refused, and one of
-//! another key is told apart. It is no signature: whoever knows the cluster's id can make one, and could as well delete
-//! the key.
+//! everything else. A token that is truncated, corrupt, forged or from another cluster is therefore rejected, and a token
+//! for another key gets a distinct error. The check is not a signature: a client that knows the cluster ID can compute it,
+//! but such a client could just as well delete the key.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -35,13 +35,13 @@ pub struct CausalContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadContext {
     /// It is not what any node of the cluster has given out.
-    #[error("BADCONTEXT the context is damaged, truncated or forged, or of another cluster")]
+    #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     Damaged,
     /// It was given out for another key, or the same in another database.
     #[error("BADCONTEXT the context belongs to another key or database")]
     Foreign,
     /// Its format is unknown here.
-    #[error("BADCONTEXT the context is of a format that this node does not know, probably a newer one")]
+    #[error("BADCONTEXT the context has an unknown format, probably from a newer version")]
     UnknownFormat,
 }
 
@@ -128,12 +128,12 @@ impl CausalContext {
 }
 
 /// Names a key and its database.
-#[expect(clippy::cast_possible_truncation, reason = "a part of a hash")]
+#[expect(clippy::cast_possible_truncation, reason = "truncating a hash is intended")]
 fn key_tag(key: KeyRef<'_>) -> u32 {
     murmur3_128(&[&[key.db], key.key].concat()) as u32
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "a part of a hash")]
+#[expect(clippy::cast_possible_truncation, reason = "truncating a hash is intended")]
 fn check(cluster: u128, tag: u32, context: &[u8]) -> u64 {
     murmur3_128(&[&cluster.to_le_bytes(), &tag.to_le_bytes()[..], &[FORMAT], context].concat()) as u64
 }

@@ -319,10 +319,10 @@ mod tests {
     #[test]
     fn a_change_of_a_long_string_writes_a_chunk() {
         let (record, bytes) = after(&string(&[1; LENGTH], 1), &Modify::SetBit { offset: 9, bit: true }, 2);
-        assert!(bytes > LENGTH, "all of it is put in chunks once");
+        assert!(bytes > LENGTH, "the first edit splits the whole string into chunks");
         let (record, bytes) = after(&record, &Modify::Append { value: b"x", bytes_max: u64::MAX }, 3);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes), "{bytes}");
-        assert_eq!(after(&record, &Modify::SetBit { offset: 9, bit: true }, 4).1, 0, "it is set");
+        assert_eq!(after(&record, &Modify::SetBit { offset: 9, bit: true }, 4).1, 0, "the bit is already set");
         let (far, bytes) = after(&record, &Modify::SetBit { offset: 1 << 32, bit: true }, 4);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes) && shown(&far).len() == (1 << 29) + 1, "{bytes}");
     }

@@ -5,7 +5,7 @@ use gyre_storage::{Cell, Elements, Kind, Patch, Place, Record, UnixMillis, varin
 
 use super::{Change, ExpiryChange, Modify, ModifyError, ModifyReply, NewBody, NewRow, SetCondition, expiry};
 
-const UNKNOWN: Refusal = Refusal::text("ERR the node that leads the key does not know the command");
+const UNKNOWN: Refusal = Refusal::text("ERR the key's primary does not support this command");
 
 /// Once the replies of commands that are applied together exceed this size, the remaining commands are rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
@@ -17,7 +17,7 @@ const GROUP_FULL: Refusal = Refusal::text(
 const USUAL_BYTES: usize = 128;
 const USUAL_WORDS: usize = 16;
 
-/// Appends a command as [`Modify::Run`] has them: its name, and its `arguments` but the key.
+/// Appends a command as [`Rmw::Collection`] has them: its name, and its `arguments` but the key.
 pub fn put_command<'a>(
     out: &mut Vec<u8>,
     name: &'a [u8],
@@ -103,7 +103,7 @@ pub fn draft(record: &Record, now: UnixMillis, actor: u64) -> Draft {
 }
 
 /// Runs the commands that `bytes` are, one after the other. What is refused changes nothing. `reply_bytes` sums up the replies of all
-/// commands that run on `draft`.
+/// commands that run on `write_set`.
 pub(super) fn run(bytes: &[u8], draft: &mut Draft, reply_bytes: &mut usize) -> ModifyReply {
     let (mut answers, mut commands) = (Vec::new(), Commands::of(bytes));
     while let Some(words) = commands.next() {
@@ -123,7 +123,7 @@ fn run_one(words: &[&[u8]], draft: &mut Draft) -> Result<Answer, Refusal> {
     Ok(answer)
 }
 
-/// The row that makes of the key of `record` what is in `draft`, if that has changed. What has expired goes in any case.
+/// The row that makes of the key of `record` what is in `write_set`, if that has changed. What has expired goes in any case.
 pub(super) fn patched(record: &Record, draft: Draft, now: UnixMillis) -> Option<NewRow> {
     if record.has_siblings() && draft.has_changed_sketch() {
         // Nothing is added to one sibling of several.
@@ -160,7 +160,7 @@ pub(super) fn of_patch(patch: Patch) -> NewRow {
     NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
 }
 
-/// What `modify` does to a key that is a collection at `now`; or, if it is about its expiry, a long string.
+/// What `rmw` does to a key that is a collection at `now`; or, if it is about its expiry, a long string.
 pub(super) fn apply(modify: &Modify<'_>, record: &Record, now: UnixMillis) -> Result<Change, ModifyError> {
     let present = record.expiry(now);
     let is_same = |version| record.newest_version() <= version;
@@ -453,7 +453,7 @@ mod tests {
             Record::of_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
         let (more, _) = add(&both.merge(&set), &[b"d"], 1, 9, now);
         assert_eq!((counted(&more, now), more.expiry(now)), (4, Some(UnixMillis(2_000))));
-        // When that has expired it begins anew.
+        // After it has expired, a new one is started.
         let (new, reply) = add(&more, &[b"e"], 1, 10, UnixMillis(2_000));
         assert_eq!((reply, counted(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
         // One side says when it expires.

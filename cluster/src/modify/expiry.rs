@@ -4,7 +4,7 @@ use gyre_storage::UnixMillis;
 
 use super::{Change, ExpireCondition, ExpiryChange, Live, ModifyReply, NewRow, elements};
 
-/// The value of a longer string is not written anew to say when it expires.
+/// A longer string is not rewritten when only its expiry changes.
 pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn expire(
@@ -28,7 +28,7 @@ fn lasting(live: Live<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
     }
 }
 
-/// Whether a key that expires at `present` is to expire at `at` instead.
+/// Whether a key that expires at `current` is to expire at `at` instead.
 pub(super) fn holds(condition: ExpireCondition, present: Option<UnixMillis>, at: UnixMillis) -> bool {
     match (condition, present) {
         (ExpireCondition::Always, _)

@@ -15,7 +15,7 @@ pub const COLLECTION_KEY_BYTES_MAX: usize = 1 << 10;
 /// Checks that a string may be stored at `key`.
 ///
 /// # Errors
-/// [`ModifyError::KeyTooLong`].
+/// [`RmwError::KeyTooLong`].
 pub fn check_string(key: &[u8]) -> Result<(), ModifyError> {
     if key.len() > KEY_BYTES_MAX { Err(ModifyError::KeyTooLong) } else { Ok(()) }
 }
@@ -23,7 +23,7 @@ pub fn check_string(key: &[u8]) -> Result<(), ModifyError> {
 /// Checks that one write may store a collection of `elements` at `key`.
 ///
 /// # Errors
-/// [`ModifyError::KeyTooLong`] or [`ModifyError::KeyRepeatedTooOften`].
+/// [`RmwError::KeyTooLong`] or [`RmwError::KeyRepeatedTooOften`].
 pub fn check_collection(key: &[u8], elements: usize) -> Result<(), ModifyError> {
     if key.len() > COLLECTION_KEY_BYTES_MAX {
         return Err(ModifyError::KeyTooLong);

@@ -25,7 +25,7 @@ mod siblings;
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::needless_pass_by_value,
-    reason = "small numbers of a model"
+    reason = "the model uses small numbers"
 )]
 mod tests;
 mod wire;
@@ -89,7 +89,7 @@ pub enum ExpireCondition {
     XxLt,
 }
 
-/// A change of one key that depends on what is there. Borrows its bytes; see [`Modify::encode`] for an owned form.
+/// A change of one key that depends on what is there. Borrows its bytes; see [`Rmw::encode`] for an owned form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Modify<'a> {
     /// SET with NX, XX, GET or KEEPTTL, SETNX, GETSET; what COPY and its kin and BITOP write. Replies the old value with
@@ -135,7 +135,7 @@ pub enum Modify<'a> {
     },
     /// SETBIT: replies the old bit.
     SetBit {
-        /// Which bit, counted from the most significant bit of the first byte. Whoever asks checks it.
+        /// Which bit, counted from the most significant bit of the first byte. The caller checks its range.
         offset: u64,
         /// Its new value.
         bit: bool,
@@ -174,7 +174,7 @@ pub enum Modify<'a> {
     },
     /// PERSIST: replies 1 if an expiry was removed, else 0.
     Persist,
-    /// Commands on a collection, one after the other. Replies `Answers`.
+    /// Commands on a collection, one after the other. Replies `Replies`.
     Run {
         /// As [`put_command`] has them.
         commands: &'a [u8],
@@ -305,7 +305,7 @@ pub enum ModifyError {
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
     /// The context does not parse.
-    #[error("BADCONTEXT the context is damaged, truncated or forged, or of another cluster")]
+    #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     BadContext,
     /// The context has seen what is further ahead of the primary's clock than clocks may differ.
     #[error(
@@ -397,7 +397,7 @@ pub struct Change {
     pub crowd: Option<Crowd>,
 }
 
-/// A key has many siblings: whoever writes it does not merge.
+/// An alert that a key has many siblings, because its writers do not merge them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crowd {
     /// [`SIBLINGS_WARNED`] or more.
@@ -425,8 +425,8 @@ impl Change {
     }
 }
 
-/// What `changes` come to that are made one after the other, as one row, and what each replies. Each [may
-/// follow](Modify::may_be_followed_by) the one before it. All else is as for [`apply`].
+/// What `rmws` come to that are made one after the other, as one row, and what each replies. Each [may
+/// follow](Rmw::may_be_followed_by) the one before it. All else is as for [`apply`].
 pub fn apply_all(
     changes: &[Modify<'_>],
     record: &Record,
@@ -446,12 +446,12 @@ pub fn apply_all(
     (elements::patched(record, draft, now), replies)
 }
 
-/// What `modify` does to a key whose newest record is `record`, at wall-clock time `now`.
+/// What `rmw` does to a key whose newest record is `record`, at wall-clock time `now`.
 ///
-/// `actor` is the node incarnation whose counter cell an [`Modify::Add`] may change; the other changes ignore it.
+/// `actor` is the node incarnation whose counter cell an [`Rmw::Add`] may change; the other changes ignore it.
 ///
 /// # Panics
-/// If `modify` has a context: [`apply_in_context`] is for these.
+/// If `rmw` has a context: [`apply_in_context`] is for these.
 pub fn apply(
     modify: &Modify<'_>,
     record: &Record,
@@ -494,9 +494,9 @@ pub fn apply(
         | Modify::SetRange { .. }
         | Modify::SetBit { .. }
         | Modify::BitField { .. }
-        | Modify::Run { .. } => unreachable!("see above"),
+        | Modify::Run { .. } => unreachable!("handled by an earlier return"),
         Modify::SetSibling { .. } | Modify::DeleteSiblings { .. } => {
-            unreachable!("changes with a context need more than an actor")
+            unreachable!("an RMW with a context must use apply_in_context")
         }
         Modify::AddFloat { delta } => counter::add_float(live.as_ref(), now, delta),
         Modify::Delete => Ok(set::delete_if(live.is_some())),
@@ -511,7 +511,7 @@ pub fn apply(
     }
 }
 
-/// What `modify`, which [has a context](Modify::has_context), does to a key whose newest record is `record`, at wall-clock
+/// What `rmw`, which [has a context](Rmw::has_context), does to a key whose newest record is `record`, at wall-clock
 /// time `now`.
 ///
 /// `dot` is the node incarnation that writes, and the clock of the version that the row will have. That must come after
@@ -519,7 +519,7 @@ pub fn apply(
 /// actor's own cell.
 ///
 /// # Panics
-/// If `modify` has no context.
+/// If `rmw` has no context.
 pub fn apply_in_context(
     modify: &Modify<'_>,
     record: &Record,
@@ -534,14 +534,14 @@ pub fn apply_in_context(
             siblings::set(record, now, dot, context, value, expiry)
         }
         Modify::DeleteSiblings { context } => siblings::delete(record, now, dot, context),
-        _ => unreachable!("only changes with a context write a sibling cell"),
+        _ => unreachable!("only RMWs with a context write a sibling cell"),
     }
 }
 
 /// What a change that has a context must be stamped after: the greatest version that `record` or the context knows of.
 ///
 /// # Errors
-/// [`ModifyError::BadContext`] if the context does not parse.
+/// [`RmwError::BadContext`] if the context does not parse.
 pub fn seen_in_context(modify: &Modify<'_>, record: &Record) -> Result<Version, ModifyError> {
     let (Modify::SetSibling { context, .. } | Modify::DeleteSiblings { context }) = modify else {
         return Ok(record.newest_version());

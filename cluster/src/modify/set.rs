@@ -34,7 +34,7 @@ pub(super) fn set(
     Change::write(NewRow::register(value.to_vec(), form, expiry, now), reply)
 }
 
-/// The value and `Done` if it `holds`, else nothing and `Nil`.
+/// The value and `Done` if it `is_satisfied`, else nothing and `Nil`.
 pub(super) fn set_if(holds: bool, now: UnixMillis, value: &[u8], expiry: Option<UnixMillis>) -> Change {
     if holds {
         Change::write(NewRow::register(value.to_vec(), None, expiry, now), ModifyReply::Done)
@@ -50,7 +50,7 @@ pub(super) fn get_delete(live: Option<Live<'_>>) -> Change {
     }
 }
 
-/// A tombstone and 1 if `holds`, else nothing and 0.
+/// A tombstone and 1 if `is_satisfied`, else nothing and 0.
 pub(super) fn delete_if(holds: bool) -> Change {
     if holds {
         Change::write(NewRow::tombstone(), ModifyReply::Integer(1))

@@ -10,7 +10,7 @@ use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
 use super::context::CausalContext;
 use super::{Change, Crowd, ModifyError, ModifyReply, NewBody, NewRow};
 
-/// From so many siblings on the operator is told: whoever writes does not merge.
+/// The sibling count at which the operator is warned that writers do not merge.
 pub const SIBLINGS_WARNED: usize = 25;
 /// A write that would leave so many siblings keeps only the newest.
 pub const SIBLINGS_MAX: usize = 100;

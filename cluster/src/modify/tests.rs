@@ -210,7 +210,7 @@ fn strings_have_the_form_that_redis_gives_them() {
     }
     // Nothing is written where neither the value nor its form changes.
     assert_eq!([run(edits[0], &raw).row, run(edits[2], &raw).row], [None, None]);
-    assert_eq!(after(append(b"17"), &Record::ABSENT).0.form(NOW), None, "as if it was set");
+    assert_eq!(after(append(b"17"), &Record::ABSENT).0.form(NOW), None, "APPEND to an absent key acts like SET");
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn bitfield_reaches_as_far_as_it_writes() {
     let set = steps(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
     let (record, reply) = after(Modify::BitField { steps: &set }, &string(b"\xff", Some(SOON)));
     assert_eq!(reply, answers(vec![Answer::Integer(15), Answer::Integer(0), Answer::Nil]));
-    assert_eq!(seen(&record), live(b"\xf1\0\0", Some(SOON)), "also where nothing fits");
+    assert_eq!(seen(&record), live(b"\xf1\0\0", Some(SOON)), "the string grows even for a write that overflows");
     let read = steps(&[(BitAction::Get, 6, 0)]);
     let change = run(Modify::BitField { steps: &read }, &record);
     assert_eq!(change, Change::none(answers(vec![Answer::Integer(4)])));
@@ -530,9 +530,9 @@ fn model_after(old: Variable, modify: &Modify<'_>, reply: &ModifyReply) -> Varia
         Modify::Expire { .. } => old.clone(),
         Modify::Persist => old.clone().map(|(value, _)| (value, None)),
         Modify::SetSibling { .. } | Modify::DeleteSiblings { .. } => {
-            unreachable!("siblings have a model of their own")
+            unreachable!("siblings have a separate model")
         }
-        Modify::Run { .. } | Modify::BitField { .. } => unreachable!("so have collections and fields"),
+        Modify::Run { .. } | Modify::BitField { .. } => unreachable!("collections and bit fields have separate models"),
     };
     new.filter(|(_, expiry)| expiry.is_none_or(|at| at > NOW))
 }

@@ -93,7 +93,7 @@ impl<'a> Modify<'a> {
         }
     }
 
-    /// Reads what [`Modify::encode`] wrote; `bytes` must hold nothing else.
+    /// Reads what [`Rmw::encode`] wrote; `bytes` must hold nothing else.
     pub fn decode(bytes: &'a [u8]) -> Result<Modify<'a>, MalformedModify> {
         let mut from = Reader(bytes);
         let modify = match from.u8()? {
@@ -181,7 +181,7 @@ impl ModifyReply {
         }
     }
 
-    /// Reads what [`ModifyReply::encode`] wrote; `bytes` must hold nothing else.
+    /// Reads what [`RmwReply::encode`] wrote; `bytes` must hold nothing else.
     pub fn decode(bytes: &[u8]) -> Result<ModifyReply, MalformedModify> {
         let mut from = Reader(bytes);
         let reply = match from.u8()? {

@@ -111,8 +111,8 @@ impl Absences {
         self.absences.get(&member).map(|absence| absence.away)
     }
 
-    /// Advances to `now`. `seen` covers all other members of `ring`, `lapsed` holds the members that have
-    /// already expired, and `is_whole` says whether this node has computed its own retention floor.
+    /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members that have
+    /// already expired, and `is_complete` says whether this node has computed its own retention floor.
     pub fn step(
         &mut self,
         now: MonoMicros,

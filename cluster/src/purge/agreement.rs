@@ -129,7 +129,7 @@ impl Purge {
         (all, hidden_by_some)
     }
 
-    /// The watermarks of `slot` that the replicas' minimum progress `all` permits.
+    /// The watermarks of `slot` that the replicas' minimum progress `minimum` permits.
     fn reach(&self, now: Now, slot: Slot, own: PurgeHorizon, all: SlotReport, floor: Hlc) -> PurgeHorizon {
         let grace_ms = millis(self.grace);
         let age_limit = now.wall.0.saturating_sub(grace_ms);
@@ -163,7 +163,7 @@ fn others<'a>(
     ring.replicas(slot).iter().filter(move |replica| **replica != node && !lapsed.contains(replica))
 }
 
-/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in `lapsed`, since
+/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in `expired_members`, since
 /// its disk was last empty.
 pub fn has_compared_all(verified: &Verified, ring: &Ring, lapsed: &BTreeSet<NodeId>, node: NodeId) -> bool {
     let has_compared =

@@ -27,9 +27,9 @@ pub struct Keeper {
     pub actor: Actor,
 }
 
-/// Computes the retention floor of `keeper`. The result is at most `clock`, the node's hybrid logical clock
+/// Computes the retention floor of `holder`. The result is at most `clock`, the node's hybrid logical clock
 /// at the start of the call, and is [`Hlc::ZERO`] while the node holds data of unknown age. Also deletes
-/// orphaned rows older than `forget_before`.
+/// orphaned rows older than `delete_before`.
 ///
 /// Scans all slots that the node does not replicate, so call it on a thread that may block.
 pub fn floor(

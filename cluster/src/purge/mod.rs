@@ -121,7 +121,7 @@ pub struct Purge {
 }
 
 impl Purge {
-    /// Creates the state machine of `node` from the watermarks in its store, `horizons`. The first check is
+    /// Creates the state machine of `node` from the watermarks in its store, `watermarks`. The first check is
     /// due at `now`; `clock` is the node's hybrid logical clock.
     pub fn new(
         node: NodeId,
@@ -203,8 +203,8 @@ impl Purge {
         Ok(())
     }
 
-    /// Advances to `now`. `verified` holds this node's verified times, and `floors` the members' retention
-    /// floors. While any member is expired, `floors` must include only nodes that are known to reject its
+    /// Advances to `now`. `verified` holds this node's verified times, and `retention_floors` the members' retention
+    /// floors. While any member is expired, `retention_floors` must include only nodes that are known to reject its
     /// data.
     pub fn step(
         &mut self,

@@ -18,7 +18,7 @@ const REST: u32 = 9;
 /// Minimum pause after a pass that skipped busy keys.
 const REST_BUSY: Duration = Duration::from_secs(1);
 
-/// Progress of a pass that removes the rows of one slot that are dead at `horizon`.
+/// Progress of a pass that removes the rows of one slot that are dead at `watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     horizon: Hlc,
@@ -70,7 +70,7 @@ impl Purge {
         self.removal = Removal::Running { slots };
     }
 
-    /// Handles a step that ran for `took`. `results` has one entry for each slot that the step reached, in
+    /// Handles a step that ran for `elapsed`. `results` has one entry for each slot that the step reached, in
     /// order, or is `None` if the step failed.
     pub fn purged(&mut self, now: MonoMicros, took: Duration, results: Option<Vec<PurgeStep>>) {
         let Removal::Running { slots } = &mut self.removal else { return };

@@ -83,7 +83,7 @@ fn progress(reports: &[Report]) -> u64 {
     reports.iter().map(of).fold(0, u64::wrapping_add)
 }
 
-/// Builds the report of `node` for each peer: its progress (`reached`) in the slots that both replicate.
+/// Builds the report of `node` for each peer: its `progress` in the slots that both replicate.
 pub(super) fn reports(
     ring: &Ring,
     node: NodeId,

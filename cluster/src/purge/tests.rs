@@ -57,7 +57,7 @@ impl World {
         !self.down.contains(&node)
     }
 
-    /// Every node that is up and not in `silent` completes anti-entropy and publishes its retention floor.
+    /// Every node that is up and not in `excluded` completes anti-entropy and publishes its retention floor.
     fn compare(&mut self, silent: &[u64]) {
         let is_heard = |node: &NodeId| self.is_up(*node) && !silent.contains(&node.0);
         let heard: Vec<NodeId> = self.replicas.keys().copied().filter(is_heard).collect();
@@ -163,7 +163,7 @@ fn a_deletion_goes_once_it_is_old_and_everywhere() {
     world.run(2 * GRACE_MS, &[]);
     for node in 1..=3 {
         assert!(!world.has_rows(node, b"k") && world.has_rows(node, b"live"));
-        assert_eq!(world.horizon(node, b"k"), world.horizon(1, b"k"), "all agree");
+        assert_eq!(world.horizon(node, b"k"), world.horizon(1, b"k"), "all replicas have the same watermarks");
     }
     let status = world.replicas[&NodeId(1)].core.status();
     assert_eq!((status.keys, status.rows, status.slots_waiting), (1, 2, 0));
@@ -319,10 +319,10 @@ fn a_slot_is_done_with_a_horizon_once_no_key_is_left_alone() {
     raise(&mut core, 1);
     assert_eq!(step(&mut core, 1, Some(7)), from(None));
     assert_eq!(step(&mut core, 0, None), from(Some(7)));
-    assert_eq!(core.own[3].removed, Hlc::ZERO, "a key was left alone");
+    assert_eq!(core.own[3].removed, Hlc::ZERO, "a busy key was skipped");
     assert_eq!(step(&mut core, 0, Some(7)), from(None));
     raise(&mut core, 2);
-    assert_eq!(step(&mut core, 0, Some(7)), from(None), "from the beginning for the later horizon");
+    assert_eq!(step(&mut core, 0, Some(7)), from(None), "a new watermark restarts the pass");
     // The watermark advances while a step is running.
     core.removal = Removal::Idle { until: at };
     core.remove(at, &mut Vec::new());
@@ -345,7 +345,7 @@ fn a_step_takes_many_slots_and_goes_on_where_it_stopped() {
         let mut effects = Vec::new();
         core.removal = Removal::Idle { until: at };
         core.remove(at, &mut effects);
-        let Some(Effect::Purge { slots, .. }) = effects.pop() else { panic!("nothing to do") };
+        let Some(Effect::Purge { slots, .. }) = effects.pop() else { panic!("no purge step was started") };
         slots
     };
     let slots = start(&mut core);
@@ -438,20 +438,20 @@ fn leftovers_are_forgotten_unless_they_are_young_hinted_or_counted_on() {
     let keeper = &Keeper { node: NodeId(1), actor: Actor::new(9) };
     let floor_at =
         |at_ms: u64, before_ms: u64| floor(&store, &ring, keeper, clock(at_ms), clock(before_ms)).unwrap();
-    assert_eq!(floor_at(10, 2), clock(2), "it is young");
+    assert_eq!(floor_at(10, 2), clock(2), "the row is too recent to delete");
     assert_eq!(floor_at(10, 3), clock(10));
     let read = |key: &[u8]| store.read(KeyRef::new(0, key)).unwrap();
     assert!(read(&foreign[0]).is_absent() && read(&own) != Record::ABSENT);
     put(&foreign[1], 4, Some(9), None);
     put(&foreign[2], 5, Some(8), None);
-    assert_eq!(floor_at(10, 8), clock(4), "this process goes on from its cell");
+    assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");
     assert!(read(&foreign[2]).is_absent());
     assert_ne!(keeper.actor.current(), 9, "so it rotates its actor");
     assert_eq!(floor_at(10, 8), clock(10), "and the next pass deletes the record");
     assert!(read(&foreign[1]).is_absent());
     put(&foreign[3], 3, None, Some(4));
     assert_eq!(floor_at(10, 8), clock(3));
-    assert!(!read(&foreign[3]).is_absent(), "a hint names it");
+    assert!(!read(&foreign[3]).is_absent(), "a hint refers to the row");
     store.mark_slots(&[(KeyRef::new(0, &foreign[3]).slot(), clock(3))]).unwrap();
-    assert_eq!(floor_at(10, 8), Hlc::ZERO, "a mark says nothing of how old it is");
+    assert_eq!(floor_at(10, 8), Hlc::ZERO, "the age of marked data is unknown");
 }

@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(task(RANGE, sum(0, 0), sum(2, 50_000)), Some(Task::List(RANGE, 50_000)));
         assert_eq!(task(RANGE, sum(5, 100), sum(2, 20)), Some(Task::List(RANGE, 100)));
         let one = PrefixRange { from: 3, end: 4 };
-        assert_eq!(task(one, sum(5, 100), sum(2, 100)), Some(Task::List(one, 100)), "cannot be cut");
+        assert_eq!(task(one, sum(5, 100), sum(2, 100)), Some(Task::List(one, 100)), "a single prefix cannot be split");
     }
 
     fn tasks() -> impl Strategy<Value = Vec<Task>> {

@@ -39,16 +39,16 @@ pub enum Trouble {
     #[error("the peer is down or has restarted")]
     PeerLost,
     /// The peer did not reply in time.
-    #[error("the peer did not answer in time")]
+    #[error("the peer did not respond in time")]
     TimedOut,
     /// The peer rejected a request.
-    #[error("the peer refused: {0}")]
+    #[error("the peer rejected a request: {0}")]
     Refused(Refusal),
     /// A reply did not match its request.
-    #[error("an answer of the peer does not fit its question")]
+    #[error("the peer's response does not match the request")]
     Misbehaved,
     /// This node's store failed.
-    #[error("the store of this node failed")]
+    #[error("this node's store failed")]
     Storage,
     #[error("the ring has changed")]
     RingChanged,
@@ -175,7 +175,7 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    /// Starts a session over `slots`, in the block order of `turns` and in portions of about
+    /// Starts a session over `slots`, in the block order of `block_order` and in portions of about
     /// `portion_keys_max` keys. `random` shuffles the steps within a portion.
     pub(super) fn new(
         slots: SlotSet,
@@ -305,7 +305,7 @@ impl Exchange {
         Next::Verified { runs: portion.slots.runs(), clock, session }
     }
 
-    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `session` is
+    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id` is
     /// the id of its process.
     pub(super) fn answered_there(
         &mut self,

@@ -49,10 +49,10 @@ const RUNS_MAX: usize = 8_192;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// In the peer's ring, either the peer or the requester is not a replica of a requested slot.
-    #[error("by its ring one of the two is no replica")]
+    #[error("in its ring, the two nodes are not both replicas of the slot")]
     NotReplica,
     /// The peer's request queue is full.
-    #[error("it has too much to do")]
+    #[error("its request queue is full")]
     Overloaded,
     /// The peer's store failed.
     #[error("its store failed")]

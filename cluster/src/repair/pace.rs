@@ -76,7 +76,7 @@ mod tests {
                 sent += 256;
             }
         }
-        assert!((9_700..=10_400).contains(&sent), "ten seconds at 1,000 a second: {sent}");
+        assert!((9_700..=10_400).contains(&sent), "ten seconds at 1,000 records/s: {sent}");
     }
 
     #[test]
@@ -88,6 +88,6 @@ mod tests {
             pace.pay_records(10);
             sent += 10;
         }
-        assert_eq!(sent, 100, "a tenth of a second's");
+        assert_eq!(sent, 100, "the burst is limited to 100 ms of tokens");
     }
 }

@@ -42,7 +42,7 @@ pub(super) struct Pair {
     pub(super) paused_until: MonoMicros,
     pub(super) failures: u32,
     pub(super) trouble: Option<Trouble>,
-    /// When the peer was last asked to start a session for `wanted`.
+    /// When the peer was last asked to start a session for `requested`.
     pub(super) asked_at: Option<MonoMicros>,
     /// When any slots were last verified.
     pub(super) verified_at: Option<MonoMicros>,

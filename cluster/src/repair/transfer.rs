@@ -47,7 +47,7 @@ impl Transfers {
     }
 }
 
-/// The part of `wants` that remains after a page that returned `entries` and ended at `next`.
+/// The part of `requests` that remains after a page that returned `entries` and ended at `next`.
 pub(super) fn rest_of(wants: &[Want], next: Option<PageEnd>, entries: &[Entry]) -> Vec<Want> {
     if next.is_none() {
         return Vec::new();

@@ -30,7 +30,7 @@ impl Turns {
         Turns { first: place(node) + place(peer), count: members.len().max(1) }
     }
 
-    /// Removes and returns the next slots of `left`: at most `slots_max`, all from one block.
+    /// Removes and returns the next slots of `remaining`: at most `slots_max`, all from one block.
     pub(super) fn take(self, left: &mut SlotSet, slots_max: usize) -> SlotSet {
         let mut taken = SlotSet::default();
         for block in self.blocks() {

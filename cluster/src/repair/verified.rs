@@ -229,7 +229,7 @@ mod tests {
             prop_assert!(runs.windows(2).all(|pair| {
                 let ((a, of), (b, other)) = (pair[0], pair[1]);
                 a.last < b.first && (a.last + 1 < b.first || of != other)
-            }), "in the longest runs: {:?}", runs);
+            }), "runs must be maximal: {:?}", runs);
         }
 
         #[test]
@@ -256,7 +256,7 @@ mod tests {
         assert_eq!(verified.slot(&ring, node, 9).unwrap().before(), Hlc::ZERO);
         verified.note(NodeId(3), &[run(9, 9)], Hlc(5));
         assert_eq!(verified.slot(&ring, node, 9).unwrap().before(), Hlc(5));
-        assert_eq!(verified.slot(&ring, NodeId(4), 9), None, "no replica");
+        assert_eq!(verified.slot(&ring, NodeId(4), 9), None, "not a replica");
     }
 
     #[test]

@@ -207,7 +207,7 @@ impl Work {
         }
     }
 
-    /// Whether `may` accepts every slot that the step touches.
+    /// Whether `is_allowed` accepts every slot that the step touches.
     pub(super) fn lies_within(&self, may: impl Fn(SlotRun) -> bool) -> bool {
         let is_within = |range: PrefixRange| SlotRun::touching(range).is_some_and(&may);
         match self {

@@ -89,10 +89,10 @@ mod tests {
             let among = |mask: u8| -> BTreeSet<NodeId> {
                 (0..8).filter(|&index| mask & bit(index) != 0).map(|index| list[index]).collect()
             };
-            assert_eq!(list[..3], *old.replicas(slot), "who leads stays");
+            assert_eq!(list[..3], *old.replicas(slot), "the current replicas keep their order");
             assert_eq!(among(places.old), old.replicas(slot).iter().copied().collect());
             assert_eq!(among(places.new), new.replicas(slot).iter().copied().collect());
-            assert_eq!(among(places.old | places.new).len(), list.len(), "nobody is named twice");
+            assert_eq!(among(places.old | places.new).len(), list.len(), "no node is listed twice");
             let others = joint.fallbacks(slot).count();
             assert_eq!(others, 6 - list.len());
         }

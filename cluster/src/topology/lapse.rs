@@ -84,7 +84,7 @@ impl Topology {
         self.lapses.iter().filter(|(_, lapse)| lapse.returned == 0).map(|(&id, _)| id).collect()
     }
 
-    /// Keeps the greater of `lapse` and the member's recorded expiry. Returns whether the record changed.
+    /// Keeps the greater of `expiry` and the member's recorded expiry. Returns whether the record changed.
     pub(super) fn put_lapse(&mut self, member: NodeId, lapse: Lapse) -> bool {
         let known = self.lapses.entry(member).or_default();
         let is_later = lapse > *known;

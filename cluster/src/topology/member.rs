@@ -59,7 +59,7 @@ pub enum MemberState {
     Joining,
     /// Owns its share of the ring.
     Active,
-    /// Has been told to leave, but still owns a share until others have its data, or is about to own one
+    /// Has a directive to leave, but still owns a share until others have its data, or is about to own one
     /// until that transition is rolled back.
     Leaving,
     /// Has left permanently. The entry is kept so that merging an older topology cannot resurrect the member.

@@ -138,7 +138,7 @@ proptest! {
         let at = at % bytes.len();
         bytes[at] = byte;
         if let Ok(read) = Topology::decode(&bytes) {
-            prop_assert_eq!(read.encode(), bytes, "what is read is canonical");
+            prop_assert_eq!(read.encode(), bytes, "a decoded topology has a canonical encoding");
         }
     }
 
@@ -177,7 +177,7 @@ fn who_is_admitted_wants_its_part_and_has_none_yet() {
     assert_eq!(topology.plan.rings().requests.members(), [NodeId(1), NodeId(2), NodeId(3)]);
     assert_eq!(topology.state(NodeId(4)), Some(MemberState::Joining));
     assert!(topology.wanted().owners.contains_key(&NodeId(4)));
-    assert!(!topology.admit(&member(4)).unwrap().any(), "asking twice changes nothing");
+    assert!(!topology.admit(&member(4)).unwrap().any(), "admission is idempotent");
 }
 
 #[test]
@@ -187,8 +187,8 @@ fn orders_say_what_the_ring_is_to_be_until_they_are_taken_back() {
     topology.admit(&member(4)).unwrap();
     assert!(topology.order(NodeId(1), at(1), Order::Leave { is_dead: false }));
     assert!(topology.order(NodeId(2), at(1), Order::Own { rack: Some("b".into()), vnodes: 7 }));
-    assert!(!topology.order(NodeId(2), at(1), Order::Own { rack: None, vnodes: 0 }), "it would own nothing");
-    assert!(!topology.order(NodeId(9), at(1), Order::Leave { is_dead: true }), "no member");
+    assert!(!topology.order(NodeId(2), at(1), Order::Own { rack: None, vnodes: 0 }), "zero vnodes are rejected");
+    assert!(!topology.order(NodeId(9), at(1), Order::Leave { is_dead: true }), "not a member");
     assert!(topology.order_replication_factor(at(1), 2) && !topology.order_replication_factor(at(2), 8));
     let wanted = topology.wanted();
     assert_eq!(wanted.owners.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3, 4]);
@@ -196,10 +196,10 @@ fn orders_say_what_the_ring_is_to_be_until_they_are_taken_back() {
     assert_eq!(topology.state(NodeId(1)), Some(MemberState::Leaving));
     topology.order_no_change(at(3));
     assert_eq!(topology.wanted(), topology.plan.layout);
-    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Left), "who was to join is not any more");
+    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
     let change = Change { step: Step::Bridge, layout: wanted, given_up: BTreeSet::new() };
     topology.plan.change = Some(change);
-    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Leaving), "elsewhere it may be an owner by now");
+    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Leaving), "other nodes may already consider it an owner");
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn a_member_that_lost_its_disk_has_its_seat_only_as_a_later_incarnation() {
     assert!(!topology.admit(&same).unwrap().any());
     let later = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same };
     let changed = topology.admit(&later).unwrap();
-    assert_eq!(changed, Changed { members: true, ..Changed::default() }, "nothing moves");
+    assert_eq!(changed, Changed { members: true, ..Changed::default() }, "the plan does not change");
     let seat = &topology.members[&NodeId(2)];
     assert_eq!((seat.disk, seat.incarnation, &*seat.client_addr.host), (9, 9, "new"));
     let wanted = topology.wanted();
-    assert!(wanted.is_same_ring(&topology.plan.layout) && wanted != topology.plan.layout, "but for its disk");
+    assert!(wanted.is_same_ring(&topology.plan.layout) && wanted != topology.plan.layout, "only the disk ID differs");
     topology.plan.layout.owners.remove(&NodeId(2));
     topology.order(NodeId(2), Version::ZERO, Order::Leave { is_dead: false });
     let latest = Member { incarnation: 10, ..later };
@@ -229,7 +229,7 @@ fn a_restarted_member_keeps_its_place_on_the_ring() {
     assert!(changed.members && !changed.plan);
     let kept = &topology.members[&NodeId(2)];
     assert_eq!((kept.disk, kept.incarnation), (1, 2));
-    assert!(topology.wanted().is_same_ring(&topology.plan.layout), "other settings move nothing");
+    assert!(topology.wanted().is_same_ring(&topology.plan.layout), "changed settings do not change the ring");
     assert_eq!(kept.client_addr.host, "new");
     assert!(!topology.renew(&restarted).unwrap().any());
     let moved = Member { client_addr: Endpoint::new("newer", 1), ..restarted };
@@ -266,19 +266,19 @@ fn addresses_are_shown_as_they_are_dialled() {
 fn what_a_member_holds_lapses_until_it_has_come_back_empty() {
     let id = NodeId(2);
     let mut topology = cluster(&[1, 2, 3]);
-    assert!(!topology.lapse(id, 5), "not the incarnation that is known");
-    assert!(!topology.lapse(NodeId(9), 1), "no member");
+    assert!(!topology.lapse(id, 5), "not the recorded incarnation");
+    assert!(!topology.lapse(NodeId(9), 1), "not a member");
     assert!(topology.lapse(id, 1) && !topology.lapse(id, 1));
     assert_eq!(topology.lapsed(), BTreeSet::from([id]));
     // The member keeps restarting with its old data.
     topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
     assert!(topology.has_lapsed(id, 4) && topology.has_lapsed(id, 77) && !topology.has_lapsed(NodeId(1), 1));
-    assert!(!topology.return_empty(id, 1), "it must be a later one");
+    assert!(!topology.return_empty(id, 1), "the incarnation must be higher");
     assert!(topology.return_empty(id, 5) && !topology.return_empty(id, 5));
     assert!(topology.has_lapsed(id, 4) && !topology.has_lapsed(id, 5) && topology.lapsed().is_empty());
-    assert!(!topology.lapse(id, 4), "an older start is not known any more");
+    assert!(!topology.lapse(id, 4), "an earlier incarnation cannot expire");
     topology.renew(&Member { incarnation: 6, ..member(2) }).unwrap();
-    assert!(topology.lapse(id, 6) && topology.has_lapsed(id, 6), "it may be away for long again");
+    assert!(topology.lapse(id, 6) && topology.has_lapsed(id, 6), "a member can expire again");
 }
 
 #[test]
@@ -295,13 +295,13 @@ fn without_a_majority_a_person_begins_an_era_above_all_epochs() {
     let mut topology = cluster(&[1, 2, 3]);
     topology.plan.epoch = 900;
     let (mut one, mut other) = (topology.clone(), topology.clone());
-    assert!(!one.clone().recover(&BTreeSet::from([1, 2, 3].map(NodeId)), at(5)), "nobody would be left");
+    assert!(!one.clone().recover(&BTreeSet::from([1, 2, 3].map(NodeId)), at(5)), "no owner would remain");
     assert!(one.recover(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
     assert!(other.recover(&BTreeSet::from([1, 2].map(NodeId)), at(6)));
     assert!(one.plan > topology.plan && one.plan.era() == 1);
     assert_eq!(one.state(NodeId(2)), Some(MemberState::Left));
-    assert_eq!(merged(&one, &other).plan, other.plan, "the later one counts");
+    assert_eq!(merged(&one, &other).plan, other.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();
     assert!(topology.recover(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
-    assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "back with an empty disk");
+    assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "it has returned with an empty disk");
 }

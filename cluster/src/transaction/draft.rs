@@ -66,7 +66,7 @@ impl Draft {
         }
     }
 
-    /// Applies `modify`, which must have no causal context, to `key`, which must have been read.
+    /// Applies `rmw`, which must have no causal context, to `key`, which must have been read.
     ///
     /// # Errors
     /// The key's record does not permit the operation. The write set is then unchanged.
@@ -193,7 +193,7 @@ mod tests {
         }
         assert_eq!(run(&mut draft, b"n", &Modify::Add { delta: 2 }), Ok(ModifyReply::Integer(7)));
         let actors = draft.get(of_key(b"n")).unwrap().counters().map(|cell| cell.actor);
-        assert!(actors.eq([9]), "INCR outside has a cell of its own");
+        assert!(actors.eq([9]), "a transaction does not write the cell of a plain INCR");
         assert_eq!(run(&mut draft, b"n", &set(b"1")), Ok(ModifyReply::Done));
         assert_eq!(run(&mut draft, b"n", &Modify::Add { delta: 2 }), Ok(ModifyReply::Integer(3)));
         for member in [&b"a"[..], b"b"] {
@@ -242,6 +242,6 @@ mod tests {
         assert_eq!(names, [&b"new"[..], b"other", b"same"]);
         let mut before = KeysPage { keys: vec![], next: Some(0) };
         draft.amend(0, 0..1 << 32, &mut before, NOW);
-        assert!(before.keys.is_empty(), "they are on a later page");
+        assert!(before.keys.is_empty(), "the written keys belong to a later page");
     }
 }

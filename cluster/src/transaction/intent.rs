@@ -27,12 +27,12 @@ pub struct Part {
     pub seen: u64,
     /// The rows that it writes; absent if it has only read the key.
     pub rows: Record,
-    /// Whether participants lock the key and compare it with `seen`. They do not if fallbacks form the key's quorum.
+    /// Whether participants lock the key and compare it with `read_digest`. They do not if fallbacks form the key's quorum.
     pub(crate) is_validated: bool,
 }
 
 impl Part {
-    /// The part for `key`, whose record was read with the digest `seen`, and to which `rows` are to be
+    /// The part for `key`, whose record was read with the digest `read_digest`, and to which `rows` are to be
     /// written.
     #[must_use]
     pub fn new(key: KeyBuf, seen: u64, rows: Record) -> Part {

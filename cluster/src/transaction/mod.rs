@@ -1,6 +1,6 @@
 //! Transactions: atomic reads and writes of several keys, by optimistic concurrency control.
 //!
-//! 1. A transaction runs on a [`Draft`], its read and write sets: the records that its node has read,
+//! 1. A transaction runs on a [`WriteSet`], its read and write sets: the records that its node has read,
 //!    overlaid with the transaction's own rows. The run has no external effect, so it can be discarded and
 //!    repeated.
 //! 2. It is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. A majority of each

@@ -16,8 +16,8 @@ use crate::topology::{Change, Order, Orders, Step};
 
 /// Computes this node's streaming progress, and the slots that are still incomplete.
 ///
-/// In the fill phase, an anti-entropy session counts if it started after this node learned of the transition
-/// (`known`). In the bridge phase, it must have started after both nodes set their fences.
+/// In the streaming phase, an anti-entropy session counts if it started after this node learned of the transition
+/// (`learned_at`). In the bridge phase, it must have started after both nodes set their fences.
 pub(super) fn look(around: &Around<'_>, known: Hlc, fence: Option<Hlc>) -> (Progress, SlotSet) {
     let (mut progress, mut lacking) = (Progress::default(), SlotSet::default());
     let plan = &around.topology.plan;
@@ -61,7 +61,7 @@ pub(super) fn handing_over(keepers: &Ring) -> BTreeSet<NodeId> {
     who(keepers, |own, Places { old, new }| old & !new & bit(own) != 0)
 }
 
-/// The nodes for which `must` holds in some slot, given their replica index and the slot's owner masks.
+/// The nodes for which `predicate` holds in some slot, given their replica index and the slot's owner masks.
 fn who(keepers: &Ring, must: impl Fn(usize, Places) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for slot in 0..SLOTS {
@@ -72,7 +72,7 @@ fn who(keepers: &Ring, must: impl Fn(usize, Places) -> bool) -> BTreeSet<NodeId>
     nodes
 }
 
-/// The timestamp at which `node` set its fence. `own` is this node's fence timestamp.
+/// The timestamp at which `node` set its fence. `own_fence` is this node's fence timestamp.
 fn fence_of(around: &Around<'_>, node: NodeId, own: Option<Hlc>) -> Option<Hlc> {
     if node == around.node {
         return own;
@@ -81,7 +81,7 @@ fn fence_of(around: &Around<'_>, node: NodeId, own: Option<Hlc>) -> Option<Hlc> 
     said.fence.filter(|_| said.epoch == around.topology.plan.epoch)
 }
 
-/// Whether the node at replica index `own` must run anti-entropy for a slot with the owners `places`.
+/// Whether the node at replica index `own_index` must run anti-entropy for a slot with the owners `masks`.
 fn must_compare(own: usize, places: Places) -> bool {
     let Places { old, new } = places;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);

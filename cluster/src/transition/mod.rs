@@ -4,7 +4,7 @@
 //! A transition has two phases ([`Step`](crate::topology::Step)), each decided by a majority of the owners
 //! ([`crate::decide`]):
 //!
-//! 1. **Fill**: the new owners stream their future data, using ordinary anti-entropy. Requests still go to
+//! 1. **Streaming** (`fill` in status output): the new owners stream their future data, using ordinary anti-entropy. Requests still go to
 //!    the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
@@ -151,7 +151,7 @@ pub enum Effect {
 /// One node's ring transition state machine. See the [module](self).
 #[derive(Debug)]
 pub struct Transition {
-    /// The current epoch. `known_at` and `known_clock` are when this node learned of it, on both clocks.
+    /// The current epoch. `learned_at` and `learned_at_hlc` are when this node learned of it, on both clocks.
     epoch: u64,
     known_at: MonoMicros,
     known_clock: Hlc,

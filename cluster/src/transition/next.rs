@@ -18,8 +18,8 @@ const OUTAGE_PART: usize = 20;
 pub enum Obstacle {
     /// Fewer owners would remain than the replication factor.
     #[error(
-        "{owners} nodes would be left for {replication_factor} replicas of each key: add a node first, or lower the replication \
-         factor"
+        "only {owners} nodes would remain for {replication_factor} replicas of each key: add a node first, or lower the \
+         replication factor"
     )]
     TooFew {
         /// Number of owners that would remain.
@@ -28,13 +28,13 @@ pub enum Obstacle {
         replication_factor: u8,
     },
     /// A slot would have more old and new owners together than a request can address.
-    #[error("too much is to change at once: change one node, or the replication factor by one, at a time")]
+    #[error("too many changes at once: change one node at a time, or the replication factor by one")]
     TooMuch,
     /// These joining nodes are down.
-    #[error("{} is to join and does not answer", names(.0))]
+    #[error("cannot add {}: unreachable", names(.0))]
     Down(Vec<NodeId>),
     /// These owners must hand off data but are down.
-    #[error("{} is to hand over a part of its data and does not answer: start it, or remove it as dead", names(.0))]
+    #[error("{} must hand off data but is unreachable: start it, or remove it as dead", names(.0))]
     Silent(Vec<NodeId>),
     /// These nodes have not yet reported that they are done.
     #[error("waiting for {}", names(.0))]
@@ -104,7 +104,7 @@ fn reseat(around: &Around<'_>) -> Option<Layout> {
     (layout != plan.layout).then_some(layout)
 }
 
-/// The plan that starts a transition to `wanted`, unless the ring already matches it.
+/// The plan that starts a transition to `desired`, unless the ring already matches it.
 fn begin(around: &Around<'_>, wanted: &Layout) -> Result<Option<Plan>, Obstacle> {
     let plan = &around.topology.plan;
     let mut layout = wanted.clone();

@@ -74,7 +74,7 @@ impl Cluster {
         Hlc::from_millis(self.seconds * 1_000)
     }
 
-    /// Advances time by one second. Requested anti-entropy sessions complete only if `is_compared`.
+    /// Advances time by one second. Requested anti-entropy sessions complete only if `repair_completes`.
     fn pass(&mut self, is_compared: bool) -> Option<Plan> {
         self.seconds += 1;
         let (now, clock, keepers) = (self.now(), self.clock(), self.topology.plan.rings().keepers);
@@ -123,7 +123,7 @@ impl Cluster {
 
     /// Advances time until a plan is decided.
     fn decide(&mut self) -> Plan {
-        (0..120).find_map(|_| self.pass(true)).expect("something is decided")
+        (0..120).find_map(|_| self.pass(true)).expect("a plan is decided")
     }
 
     fn owners(&self) -> Vec<u64> {
@@ -134,18 +134,18 @@ impl Cluster {
 #[test]
 fn nodes_that_come_together_become_owners_together_in_three_steps() {
     let mut cluster = Cluster::new(3);
-    assert_eq!((0..20).find_map(|_| cluster.pass(true)), None, "nothing is to change");
+    assert_eq!((0..20).find_map(|_| cluster.pass(true)), None, "the ring is already in its desired state");
     cluster.join(4);
     cluster.pass(true);
     cluster.join(5);
     let fill = cluster.decide();
-    assert_eq!((fill.epoch, fill.routed_since), (2, 1), "requests know nothing of it");
+    assert_eq!((fill.epoch, fill.routed_since), (2, 1), "request routing has not changed yet");
     assert_eq!(fill.change.as_ref().unwrap().layout.owners.len(), 5);
     let bridge = cluster.decide();
     assert_eq!((bridge.epoch, bridge.routed_since, cluster.owners().len()), (3, 3, 3));
     let done = cluster.decide();
     assert_eq!((done.change, cluster.owners()), (None, vec![1, 2, 3, 4, 5]));
-    assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "that is all");
+    assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "no further plan is proposed");
 }
 
 #[test]
@@ -153,12 +153,12 @@ fn nothing_goes_on_before_all_is_compared_behind_the_fences() {
     let mut cluster = Cluster::new(3);
     cluster.join(4);
     cluster.decide();
-    assert_eq!((0..60).find_map(|_| cluster.pass(false)), None, "nothing is copied yet");
+    assert_eq!((0..60).find_map(|_| cluster.pass(false)), None, "streaming has not completed");
     assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::Waiting(vec![NodeId(4)])));
     let progress = cluster.cores[&NodeId(4)].progress();
     assert_eq!((progress.percent(), progress.seconds_left(), progress.is_filled()), (0, None, false));
     cluster.decide();
-    // Anti-entropy sessions from the fill phase do not count for the bridge phase.
+    // Anti-entropy sessions from the streaming phase do not count for the bridge phase.
     assert_eq!((0..60).find_map(|_| cluster.pass(false)), None);
     cluster.decide();
     assert_eq!(cluster.owners(), [1, 2, 3, 4]);
@@ -173,7 +173,7 @@ fn who_leaves_goes_only_if_enough_are_left() {
     assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&few));
     cluster.join(4);
     (0..3).for_each(|_| drop(cluster.decide()));
-    assert_eq!(cluster.owners(), [1, 3, 4], "the new one takes its place");
+    assert_eq!(cluster.owners(), [1, 3, 4], "the new node replaces node 2");
 }
 
 #[test]
@@ -182,9 +182,9 @@ fn a_dead_node_is_waited_for_unless_it_is_given_up() {
     cluster.lose(&[2]);
     cluster.order(2, Order::Leave { is_dead: false });
     cluster.decide();
-    assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "it is to hand on what it alone may have");
+    assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "it must first hand off its data");
     cluster.order(2, Order::Own { rack: None, vnodes: 8 });
-    assert_eq!(cluster.decide().change, None, "taken back");
+    assert_eq!(cluster.decide().change, None, "the transition is rolled back");
     cluster.order(2, Order::Leave { is_dead: true });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.owners(), [1, 3, 4]);
@@ -200,7 +200,7 @@ fn a_change_can_be_taken_back_at_any_step() {
         cluster.topology.order_no_change(at);
         let plan = cluster.decide();
         assert_eq!((plan.change, cluster.owners()), (None, vec![1, 2, 3]));
-        assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "it stays so");
+        assert_eq!((0..60).find_map(|_| cluster.pass(true)), None, "the transition does not restart");
     }
 }
 
@@ -218,11 +218,11 @@ fn who_was_to_join_and_died_is_left_out_after_a_while() {
     cluster.join(4);
     cluster.decide();
     cluster.lose(&[4]);
-    let plan = (0..700).find_map(|_| cluster.pass(true)).expect("it is given up");
+    let plan = (0..700).find_map(|_| cluster.pass(true)).expect("the join is rolled back");
     assert_eq!((plan.change, cluster.owners()), (None, vec![1, 2, 3]));
     cluster.down.clear();
     (0..3).for_each(|_| drop(cluster.decide()));
-    assert_eq!(cluster.owners(), [1, 2, 3, 4], "once it is back it joins after all");
+    assert_eq!(cluster.owners(), [1, 2, 3, 4], "it joins when it returns");
 }
 
 #[test]
@@ -237,8 +237,8 @@ fn the_next_owner_proposes_if_the_first_is_silent() {
 fn an_owner_that_is_away_for_long_is_replaced_and_comes_back() {
     let mut cluster = Cluster::new(4);
     cluster.lose(&[2]);
-    assert_eq!((0..3_500).find_map(|_| cluster.pass(true)), None, "not yet");
-    (0..3).for_each(|_| drop((0..200).find_map(|_| cluster.pass(true)).expect("it goes on")));
+    assert_eq!((0..3_500).find_map(|_| cluster.pass(true)), None, "the replacement delay has not elapsed");
+    (0..3).for_each(|_| drop((0..200).find_map(|_| cluster.pass(true)).expect("the transition advances")));
     assert_eq!(cluster.owners(), [1, 3, 4]);
     cluster.down.clear();
     (0..3).for_each(|_| drop(cluster.decide()));
@@ -280,7 +280,7 @@ fn an_owner_that_has_nothing_to_do_may_be_down_and_one_that_is_called_dead_meanw
     assert_eq!((0..60).find_map(|_| cluster.pass(true)), None);
     assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::Silent(vec![NodeId(2)])));
     cluster.order(2, Order::Leave { is_dead: true });
-    assert_eq!(cluster.decide().change, None, "it begins anew");
+    assert_eq!(cluster.decide().change, None, "the transition is rolled back first");
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.owners(), [1, 3, 4, 5]);
 }

@@ -117,7 +117,7 @@ impl Transaction {
         (0..self.nodes).filter(move |node| nodes & bit(*node) != 0)
     }
 
-    /// Handles a request and persists the result, as `coordinator/participant.rs` does.
+    /// Handles a request and persists the result, as `coordinator/transaction/participant.rs` does.
     fn handle(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
         if node.memory.is_none() {
             match request {
@@ -286,7 +286,7 @@ impl Transaction {
         Some(())
     }
 
-    /// Whether a node has applied the transaction, or its client is told that it is committed.
+    /// Whether a node has applied the transaction, or the coordinator has reported it as committed.
     fn is_visible(state: &State) -> bool {
         state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
     }

@@ -4,7 +4,7 @@
 
 #![expect(
     clippy::indexing_slicing,
-    reason = "a harness over its own small numbers, where a panic is a failed test"
+    reason = "test code, where a panic is a test failure"
 )]
 
 mod world;
@@ -15,7 +15,7 @@ use world::{Verdict, World};
 
 const SEEDS: u64 = 5;
 
-/// Runs `claim` on clusters of 10 and 50 nodes which have run for `warm_ms`, under several seeds.
+/// Runs `check` on clusters of 10 and 50 nodes which have run for `warm_ms`, under several seeds.
 fn in_worlds(warm_ms: u64, claim: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
     let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);
@@ -65,7 +65,7 @@ fn a_crash_is_noticed_by_all_and_by_nobody_too_soon() {
         world.crash(dead);
         world.run_for(30_000);
         let found = downs(world);
-        assert_eq!(found.len(), world.count() - 1, "once to everyone");
+        assert_eq!(found.len(), world.count() - 1, "one verdict per surviving node");
         for verdict in found {
             assert_eq!(verdict.peer, dead);
             let after_ms = (verdict.at_us - at_us) / 1_000;
@@ -114,7 +114,7 @@ fn a_node_back_from_a_minute_of_sleep_is_up_and_has_suspected_nobody() {
         let asleep = world.any();
         world.pause(asleep, 60_000);
         world.run_for(59_000);
-        assert_eq!(downs(world).len(), world.count() - 1, "all others have noticed");
+        assert_eq!(downs(world).len(), world.count() - 1, "all other nodes have marked it down");
         world.run_for(9_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
         assert!(downs(world).iter().all(|verdict| verdict.observer != asleep));
@@ -151,7 +151,7 @@ fn a_change_reaches_everyone_in_a_few_rounds() {
             let node = world.any();
             let change = world.change(node);
             world.run_for(10_000);
-            let spread = world.spread_us(change).expect("everyone has it after ten rounds");
+            let spread = world.spread_us(change).expect("the change reaches all nodes in ten rounds");
             assert!(spread[spread.len() - 1] < 6_000_000, "{spread:?}");
         }
     });

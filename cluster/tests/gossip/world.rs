@@ -184,7 +184,7 @@ impl World {
         self.nodes[node].paused_until_us = self.now_us + ms * 1_000;
     }
 
-    /// Partitions the nodes for which `is_away` is true from the rest. If it is false for all, the partition
+    /// Partitions the nodes for which `is_separated` is true from the rest. If it is false for all, the partition
     /// heals.
     pub(crate) fn cut(&mut self, is_away: impl Fn(usize) -> bool) {
         self.nodes.iter_mut().enumerate().for_each(|(at, node)| node.side = u8::from(is_away(at)));
@@ -331,8 +331,8 @@ impl World {
                 }
                 Effect::Up { peer } => self.judged(at, peer, true),
                 Effect::Down { peer, .. } => self.judged(at, peer, false),
-                Effect::Room { peer, .. } => panic!("the disk of {peer} has room"),
-                Effect::Kept { peer, .. } => panic!("{peer} keeps no hints"),
+                Effect::Room { peer, .. } => panic!("unexpected disk space change of {peer}"),
+                Effect::Kept { peer, .. } => panic!("unexpected hint targets of {peer}"),
             }
         }
         assert!(self.longest_message <= MESSAGE_BYTES_MAX);

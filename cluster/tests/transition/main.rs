@@ -16,7 +16,7 @@
 //! that the model can detect faults, each rule is removed in turn, and each time the search finds a read that
 //! misses the write.
 
-#![allow(clippy::indexing_slicing, reason = "a model over its own few nodes, where a panic is a failed test")]
+#![allow(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 
 mod explorer;
 mod rules;
@@ -26,14 +26,14 @@ use explorer::{Outcome, explore};
 use rules::Model;
 use state::Weakening;
 
-/// Checks all states of a transition from the owners `old` to the owners `new`, with the expired members
-/// `given_up` unreachable.
+/// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
+/// `dead_owners` have been declared dead.
 ///
 /// Also asserts the number of states, since a rule that accidentally disabled some event would make the check
 /// vacuous.
 fn holds(old: &str, new: &str, given_up: &str, states: usize) {
     let outcome = explore(&Model::new(old, new, given_up, None));
-    assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, given up: {given_up:?}");
+    assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, declared dead: {given_up:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use gyre_cluster::level::{Consistency, Quorum};
 pub(crate) struct Model {
     old: Nodes,
     new: Nodes,
-    /// Old owners that are expired members. They are neither fenced nor used for anti-entropy, but still
+    /// Old owners that were declared dead. They are neither fenced nor used for anti-entropy, but still
     /// reply to coordinators that reach them.
     given_up: Nodes,
     weakening: Option<Weakening>,
@@ -118,13 +118,13 @@ impl Model {
             .filter(move |step| *step <= latest && (*step != Step::Closed || latest == Step::Closed))
     }
 
-    /// Whether `node` replies to a coordinator whose latest known step is `by`.
+    /// Whether `node` replies to a coordinator whose latest known step is `view`.
     fn answers(&self, now: &State, node: Nodes, by: Step) -> bool {
         let emptied = now.emptied.has(node) && !self.lacks(Weakening::EmptiedAnswer);
         !(now.fenced.has(node) && by < Step::Bridge || emptied && by < Step::Closed)
     }
 
-    /// The quorum for a request made under the step `by`. `old_suffice` enables a weakening.
+    /// The quorum for a request made under the step `view`. `old_suffice` enables a weakening.
     fn level(&self, by: Step, old_suffice: bool) -> Quorum {
         match by {
             Step::Bridge if !old_suffice => self.old_agree.and(self.new_agree),
@@ -146,7 +146,7 @@ impl Model {
             Write::Running { by, acked } => (by, acked),
         };
         let to = match by {
-            // In Fill, writes are not sent to the new owners, but streaming may copy the row to them at any
+            // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row to them at any
             // time.
             Step::Fill | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,

@@ -68,7 +68,7 @@ pub(crate) enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
     Unsent,
-    /// `by` is the latest step its coordinator knows.
+    /// `view` is the latest step its coordinator knows.
     Running {
         by: Step,
         acked: Nodes,
@@ -81,7 +81,7 @@ pub(crate) enum Write {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
     Unsent,
-    /// Of the nodes in `answered`, those in `holding` had the row, and those in `repaired` received it from
+    /// Of the nodes in `responded`, those in `holding` had the row, and those in `repaired` received it from
     /// this read.
     Running {
         by: Step,
@@ -145,7 +145,7 @@ impl State {
 }
 
 /// An event of the model.
-#[allow(dead_code, reason = "these are only shown, when a read misses the write")]
+#[allow(dead_code, reason = "the fields are only printed, in a counterexample")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Decide(Step),

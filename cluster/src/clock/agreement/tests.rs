@@ -95,7 +95,7 @@ fn a_clock_that_jumps_is_outvoted_until_it_is_right_again() {
         let (time, state) = bench.judge(jump);
         assert!(close(time, 0) && state == ClockState::Outvoted, "{time}");
         assert_eq!(bench.judge(3 * MS), (3 * MS, ClockState::Agreed));
-        assert!(close(bench.judge(-jump).0, 0), "back and forth");
+        assert!(close(bench.judge(-jump).0, 0), "a jump in the other direction is outvoted too");
         assert_eq!(bench.judge(0), (0, ClockState::Agreed));
     }
 }
@@ -133,7 +133,7 @@ fn a_jump_that_nobody_can_confirm_is_not_believed() {
     let mut bench = Bench::new(3);
     bench.settle();
     bench.wait(SAMPLE_AGE_MS_MAX + 10_000);
-    assert_eq!(bench.judge(400 * MS), (400 * MS, ClockState::Agreed), "a small step is");
+    assert_eq!(bench.judge(400 * MS), (400 * MS, ClockState::Agreed), "a small step is accepted");
     assert_eq!(bench.judge(HOUR), (400 * MS, ClockState::Unconfirmed));
     // A second clock has made the same jump, which gives two of three votes.
     bench.hear(2, HOUR, None);
@@ -244,7 +244,7 @@ fn the_majority_of_hybrid_clocks_is_known_only_from_a_majority() {
 fn those_asked_longest_ago_are_asked_first() {
     let mut bench = Bench::new(8);
     let peers: Vec<NodeId> = (2..=8).map(NodeId).collect();
-    assert_eq!(bench.agreement.ask(&peers).len(), 7, "everyone while it settles");
+    assert_eq!(bench.agreement.ask(&peers).len(), 7, "all peers are probed during startup");
     bench.settle();
     bench.wait(1);
     let mut asked = Vec::new();

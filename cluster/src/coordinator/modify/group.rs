@@ -59,7 +59,7 @@ impl Operation for JoinedOp {
 }
 
 impl Coordinator {
-    /// Executes `modify` with this node as primary, alone or in a group.
+    /// Executes `rmw` with this node as primary, alone or in a group.
     pub(in crate::coordinator) fn lead_here(
         &mut self,
         shell: &mut dyn Shell,

@@ -24,7 +24,7 @@ impl ModifyOp {
     /// Acquires the key's lock, then continues. Other operations may [join](super::group) this one while it
     /// waits, unless they would bypass the queue of increments.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        assert!(!self.is_locked, "a key is locked once");
+        assert!(!self.is_locked, "the operation already holds the key's lock");
         let (key_hash, claim) = (cx.key.hash64(), self.claim(cx));
         if self.is_first {
             self.phase = ModifyPhase::Locking;

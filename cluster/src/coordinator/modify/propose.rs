@@ -2,7 +2,7 @@
 //! nodes act as primary.
 //!
 //! The primary computes the row from its local record and proposes it to the other replicas. A replica with
-//! the same record [accepts](crate::coordinator::accept) it. The row is decided once a majority, including
+//! the same record [accepts](crate::coordinator::cas_replica) it. The row is decided once a majority, including
 //! the primary, has accepted it: that majority intersects the quorum of every other acknowledged write of the
 //! key. Only then does the primary store the row and send it to the replicas that reported a conflict.
 //!
@@ -16,7 +16,7 @@
 //! normal read, whose read repair makes the replicas converge, and retries.
 //!
 //! A blind write that the primary has missed may have an older version than the row. Every replica in the
-//! majority reports that to the write's coordinator ([`Message::Overtaken`]), which resends the write with a
+//! majority reports that to the write's coordinator ([`Message::Superseded`]), which resends the write with a
 //! new version.
 
 use gyre_storage::{Hlc, Record, Version};
@@ -41,7 +41,7 @@ pub(super) struct Acceptors {
 }
 
 impl Acceptors {
-    /// The acceptors among `replicas` for the primary `own`. Returns `None` if too few owners are alive, or
+    /// The acceptors among `replicas` for the primary `primary`. Returns `None` if too few owners are alive, or
     /// if `levels` require less than a majority.
     pub(super) fn of(replicas: &Replicas, own: NodeId, levels: Levels) -> Option<Acceptors> {
         if levels.read.min(levels.write) < Consistency::Quorum {
@@ -65,7 +65,7 @@ impl Acceptors {
         }
     }
 
-    /// The acceptors among `replicas` for a primary `own` that has no vote. Returns `None` if they are not a
+    /// The acceptors among `replicas` for a primary `primary` that has no vote. Returns `None` if they are not a
     /// majority.
     pub(super) fn without(replicas: &Replicas, own: NodeId) -> Option<Acceptors> {
         let places = replicas.live_owners() & !replicas.index_of(own).map_or(0, bit);
@@ -117,14 +117,14 @@ pub(super) enum Progress {
     Done,
     /// No replica has stored the row, and none will.
     Refused,
-    /// Like `Refused`, and no retry can succeed until a transaction on the key is decided.
+    /// Like `Rejected`, and no retry can succeed until a transaction on the key is decided.
     Blocked,
     /// The outcome is unknown: the row may be stored, but too few replicas have acknowledged it.
     InDoubt,
 }
 
 impl Proposal {
-    /// Proposes `row`, computed from `record`, to the `acceptors`. `asked_at` is the time at which the RMW
+    /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the RMW
     /// was requested.
     pub(super) fn send(
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `lead` for
+//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `primary` for
 //! the protocol.
 
 use gyre_storage::{Cell, Hlc, Record};

@@ -33,7 +33,7 @@ impl Bench {
         }
     }
 
-    /// Nodes 2 and 3 serve requests from the record `elsewhere` until `tag` has ended.
+    /// Nodes 2 and 3 serve requests from the record `remote` until `tag` has ended.
     fn serve_all(&mut self, tag: Tag, elsewhere: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
@@ -217,7 +217,7 @@ fn without_acceptors_a_node_whose_store_has_failed_counts_no_more() {
     bench.shell.sent.clear();
     let tag = add_at(&mut bench, 1, ONE);
     assert_eq!(bench.outcome(tag), unavailable(1, 0));
-    assert!(bench.shell.sent.is_empty(), "a cell that does not know of the 5 would undo it on the replicas");
+    assert!(bench.shell.sent.is_empty(), "a cell that lacks the first increment would undo it on the replicas");
     assert!(bench.shell.locks.is_empty());
 }
 
@@ -233,7 +233,7 @@ fn a_node_that_may_lack_its_own_cell_asks_a_quorum_of_the_others() {
                 bench.core.local_record(&mut bench.shell, bench.now, ticket, None);
             }
         }
-        assert!(bench.shell.applies.is_empty(), "nothing is written before that is known");
+        assert!(bench.shell.applies.is_empty(), "nothing is written before the quorum read ends");
         let held = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
         bench.serve(2, &held);
         bench.serve(3, &held);

@@ -36,8 +36,8 @@ fn peers_are_told_once_operations_by_the_ring_before_have_ended() {
     let tag = bench.set(b"v", QUORUM);
     bench.core.set_ring(next, 2);
     bench.wait(1);
-    assert_eq!(told(&bench, 2), None, "the write goes on by the ring before");
-    assert!(!bench.core.fence(2, true), "not even a forced fence stands in the way of an own operation");
+    assert_eq!(told(&bench, 2), None, "the write is still in flight on the old ring");
+    assert!(!bench.core.fence(2, true), "even a forced fence waits for local operations");
     bench.commit(true);
     bench.serve(2, &Record::ABSENT);
     bench.serve(3, &Record::ABSENT);
@@ -53,7 +53,7 @@ fn behind_a_fence_nothing_is_done_for_whoever_has_not_told() {
     hear(&mut bench, 1);
     bench.core.set_ring(next, 2);
     bench.wait(1);
-    assert!(!bench.core.fence(2, false), "a peer may still ask by the plan before");
+    assert!(!bench.core.fence(2, false), "a peer may still route requests by the old plan");
     ask(&mut bench);
     assert!(matches!(bench.responses()[..], [Message::Found { .. }]));
     assert!(bench.core.fence(2, true));
@@ -72,7 +72,7 @@ fn a_peer_that_has_not_heard_of_a_new_ring_is_led_by_the_former_one_until_a_fenc
     bench.core.set_ring(next, 2);
     let increment = Modify::Add { delta: 1 };
     bench.forward_from(2, increment, (QUORUM, QUORUM));
-    assert!(bench.responses().is_empty(), "it is done here");
+    assert!(bench.responses().is_empty(), "this node executes the RMW");
     assert!(!bench.shell.locks.is_empty());
     bench.wait(2_000);
     // A peer that knows the new ring never contacts this node, and the fence rejects all others.

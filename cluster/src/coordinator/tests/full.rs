@@ -38,7 +38,7 @@ fn a_full_node_gets_no_rows_and_somebody_keeps_a_hint_for_it() {
     let key = KeyRef::new(0, name.as_bytes());
     bench.core.write(&mut bench.shell, bench.now, tag, key, None, None, QUORUM);
     bench.serve(owner.0, &Record::ABSENT);
-    assert!(bench.is_open(tag), "its word does not count");
+    assert!(bench.is_open(tag), "the acknowledgment of a full node does not count");
     bench.core.set_full(owner, false);
     bench.set(b"w", QUORUM);
     assert_eq!(bench.requests(owner.0).len(), 1);

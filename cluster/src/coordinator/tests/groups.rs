@@ -44,7 +44,7 @@ fn commands_that_wait_are_one_row_and_each_has_its_answer() {
     bench.commit(true);
     assert_eq!(bench.outcome(first), answers(Ok(Answer::Integer(1))));
     hand_on(&mut bench);
-    assert!(bench.shell.handed_on.is_empty(), "nobody else waits");
+    assert!(bench.shell.handed_on.is_empty(), "no other operation waits for the lock");
     let held = bench.shell.record.clone().unwrap();
     assert_eq!(bench.requests(2).len(), 1, "one message to each replica");
     bench.serve(2, &held);
@@ -104,7 +104,7 @@ fn who_waits_too_long_hears_so_by_himself_and_the_others_go_on() {
     bench.commit(true);
     hand_on(&mut bench);
     bench.wait(1_000);
-    assert!(!bench.is_open(second) && !bench.is_open(third), "it ends with the one that it has joined");
+    assert!(!bench.is_open(second) && !bench.is_open(third), "a member ends with the operation that it has joined");
     assert_eq!(bench.core.in_flight(), 0);
 }
 

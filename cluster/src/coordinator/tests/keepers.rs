@@ -3,7 +3,7 @@
 use super::*;
 use crate::gossip::KeptFor;
 
-/// A bench in which node 1 is the first of three replicas, followed by the other two replicas and their two
+/// A harness in which node 1 is the first of three replicas, followed by the other two replicas and their two
 /// possible fallbacks.
 fn bench() -> (Bench, [u64; 2], [u64; 2]) {
     let bench = Bench::with(5, |replicas| replicas[0] == NodeId(1));
@@ -40,7 +40,7 @@ fn replicas_that_are_back_count_together_with_who_keeps_their_rows() {
     expected.sort_unstable();
     assert_eq!(asked(&bench), expected);
     stale.iter().for_each(|&node| bench.serve(node, &Record::ABSENT));
-    assert!(bench.is_open(tag), "all replicas agree, and two may have missed the same");
+    assert!(bench.is_open(tag), "all replicas agree, but two may have missed the same write");
     let newest = value(7, b"kept");
     bench.serve(keeper, &newest);
     bench.serve(keeper, &newest);
@@ -67,7 +67,7 @@ fn a_keeper_that_has_nothing_or_is_gone_is_no_hindrance() {
             bench.serve(keeper, &Record::ABSENT);
         }
         assert_eq!(bench.outcome(tag), Outcome::Record(held));
-        assert!(bench.requests(keeper).len() <= usize::from(is_gone), "it is given nothing");
+        assert!(bench.requests(keeper).len() <= usize::from(is_gone), "the hint holder receives no repair");
     }
 }
 

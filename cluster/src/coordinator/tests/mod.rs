@@ -203,7 +203,7 @@ impl Shell for Script {
     }
 
     fn unlock(&mut self, key_hash: u64) {
-        match self.locks.get_mut(&key_hash).expect("only a held lock is given back").pass_on() {
+        match self.locks.get_mut(&key_hash).expect("only a held lock is released").pass_on() {
             Some(op) => self.handed_on.push((op, key_hash)),
             None => drop(self.locks.remove(&key_hash)),
         }
@@ -236,7 +236,7 @@ impl Bench {
         Bench::with(3, |replicas| replicas[0] == NodeId(1))
     }
 
-    /// `nodes` nodes, and a key whose preference list satisfies `is_wanted`.
+    /// `nodes` nodes, and a key whose preference list satisfies `is_suitable`.
     fn with(nodes: u64, is_wanted: impl Fn(&[NodeId]) -> bool) -> Bench {
         let member = |id| RingMember::new(NodeId(id), 16);
         let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
@@ -246,7 +246,7 @@ impl Bench {
         let mut core = Coordinator::new(config, Arc::clone(&clock), Arc::clone(&ring));
         let replicas_of = |key: &String| ring.replicas(KeyRef::new(0, key.as_bytes()).slot()).to_vec();
         let key = (0..10_000).map(|n| format!("key-{n}")).find(|key| is_wanted(&replicas_of(key)));
-        let key = key.expect("some key lies there");
+        let key = key.expect("some key has a suitable preference list");
         let replicas = replicas_of(&key);
         let mut shell = Script { record: Some(Record::ABSENT), ..Script::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL };
@@ -288,8 +288,8 @@ impl Bench {
         self.hand_from(node, modify, levels, false);
     }
 
-    /// Like `forward_from`. If `is_taken_over`, the RMW is a failover from node 3, which received it at
-    /// [`ASKED_AT`] and became unresponsive.
+    /// Like `forward_from`. If `is_failover`, the RMW is a failover from node 3, which received it at
+    /// [`REQUESTED_AT`] and became unresponsive.
     fn hand_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>, is_taken_over: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, asked_at, levels) = (FORWARDED, ASKED_AT, levels.into());
@@ -320,7 +320,7 @@ impl Bench {
     /// Replies to the oldest unanswered request to `node`.
     fn answer(&mut self, node: u64, answer: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
-        let (at, message) = requests.first().expect("a request is open");
+        let (at, message) = requests.first().expect("the node has an unanswered request");
         let at = *at;
         let request = match message {
             Message::Apply { request, .. }
@@ -355,7 +355,7 @@ impl Bench {
                 Message::Applied { request }
             }
             Message::Change { .. } => Message::Apart { request },
-            other => panic!("not to be served: {other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         });
     }
 
@@ -432,7 +432,7 @@ fn unavailable(needed: usize, alive: usize) -> Outcome {
     Outcome::Failed(Failure::Unavailable { needed, alive })
 }
 
-/// A version much older than any that the bench assigns.
+/// A version much older than any that the harness assigns.
 fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(hlc), node: 9 }
 }

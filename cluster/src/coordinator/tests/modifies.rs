@@ -28,7 +28,7 @@ fn forwarded(bench: &Bench, node: u64) -> bool {
 fn a_row_is_stored_here_once_another_replica_has_accepted_it() {
     let mut bench = Bench::new();
     let tag = bench.modify(&SET_NX, LEVELS);
-    assert!(bench.shell.applies.is_empty(), "nobody has accepted it");
+    assert!(bench.shell.applies.is_empty(), "no replica has accepted the row");
     bench.serve(2, &Record::ABSENT);
     assert_eq!(bench.shell.applies.len(), 1);
     assert!(bench.is_open(tag) && !bench.shell.locks.is_empty());
@@ -46,7 +46,7 @@ fn what_nobody_accepts_is_made_anew_from_what_a_read_shows() {
     let (theirs, tag) = (value(5, b"theirs"), bench.modify(&APPEND, LEVELS));
     bench.serve(2, &theirs);
     bench.serve(3, &theirs);
-    assert!(bench.shell.applies.is_empty() && bench.shell.locks.is_empty(), "others may change the key now");
+    assert!(bench.shell.applies.is_empty() && bench.shell.locks.is_empty(), "the key is unlocked during the read");
     let asked = if bench.requests(2).is_empty() { 3 } else { 2 };
     bench.serve(asked, &theirs);
     bench.serve(asked, &theirs);
@@ -118,7 +118,7 @@ fn of_a_large_collection_that_is_not_in_memory_a_change_takes_what_it_names() {
         bench.core.local_record(&mut bench.shell, bench.now, ticket, Some(Record::of_row(&row)));
         let requests = bench.requests(2);
         let [(_, Message::Change { row, .. })] = &requests[..] else { panic!("{requests:?}") };
-        assert_eq!(row.key.extent, extent, "the other replica compares as much");
+        assert_eq!(row.key.extent, extent, "the other replica compares the same projection");
     }
 }
 
@@ -214,7 +214,7 @@ fn what_could_not_be_sent_goes_to_the_next_and_what_was_sent_does_not() {
     assert!(forwarded(&bench, 3));
     bench.down(3);
     assert_eq!(bench.outcome(tag), timeout(2, 0));
-    assert!(bench.shell.locks.is_empty(), "it may have happened there, so it does not happen here");
+    assert!(bench.shell.locks.is_empty(), "node 3 may have applied the increment, so this node must not");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::transaction::{Intent, TransactionId};
 const FIRST: Ballot = Ballot { round: 1, node: 1 };
 const COORDINATORS_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
 
-/// This node has prepared transaction 5 of node 2, which writes the bench's key.
+/// This node has prepared transaction 5 of node 2, which writes the harness's key.
 fn prepared() -> Bench {
     let mut bench = Bench::new();
     bench.prepare_keys(5, &[&bench.key.clone()]);
@@ -54,7 +54,7 @@ impl Bench {
         self.shell.record != Some(Record::ABSENT)
     }
 
-    /// Node 3 reads the bench's key at `level`. Returns the replies sent so far.
+    /// Node 3 reads the harness's key at `level`. Returns the replies sent so far.
     fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();
         let name = self.key.clone();

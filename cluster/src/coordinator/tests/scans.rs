@@ -102,7 +102,7 @@ fn a_scan_walks_every_range_and_asks_its_replicas() {
             bench.core.scanned(&mut bench.shell, bench.now, ticket, Some(KeysPage::default()));
             continue;
         }
-        let node = bench.shell.sent.iter().find(|sent| !sent.is_answered).expect("somebody is asked").to.0;
+        let node = bench.shell.sent.iter().find(|sent| !sent.is_answered).expect("a peer has an unanswered request").to.0;
         bench.answer(node, |message, request| {
             let Message::Scan { range, .. } = message else { panic!("not a scan: {message:?}") };
             assert_eq!(range.from, covered);

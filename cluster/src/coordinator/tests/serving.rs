@@ -208,6 +208,6 @@ fn nobody_waits_in_a_circle() {
         bench.forward_from(2, Modify::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         propose(&mut bench, &Record::ABSENT, false);
         let refused = bench.responses().iter().filter(|response| **response == APART).count();
-        assert_eq!(refused, 1 - others, "who comes first waits, the others do not");
+        assert_eq!(refused, 1 - others, "only the primary that is earlier in the preference list waits");
     }
 }

@@ -70,7 +70,7 @@ fn a_write_joins_what_replicas_hold_and_counts_only_once_it_is_stored_here() {
     assert_eq!(bench.shell.applies.len(), 1);
     bench.serve(2, &elsewhere);
     bench.serve(3, &elsewhere);
-    assert!(bench.is_open(tag) && !bench.shell.locks.is_empty(), "two replicas have it, this node has not");
+    assert!(bench.is_open(tag) && !bench.shell.locks.is_empty(), "two replicas have the row, but this node has not stored it");
     bench.commit(true);
     assert_eq!(bench.outcome(tag), DONE);
     assert!(bench.shell.locks.is_empty());
@@ -133,10 +133,10 @@ fn the_row_comes_after_everything_that_the_context_has_seen() {
     bench.serve(asked, &held);
     let written = &bench.shell.applies[0].1;
     let cell = written.sibling_cells().next().unwrap();
-    assert_eq!(cell.base, version(ahead), "it stands on what its client has seen");
+    assert_eq!(cell.base, version(ahead), "the cell is based on the version in the context");
     assert!(cell.version > version(ahead));
     bench.commit(true);
-    assert_eq!(values(&bench.shell.record.clone().unwrap()), [b"new"], "which voids what was before");
+    assert_eq!(values(&bench.shell.record.clone().unwrap()), [b"new"], "the new base supersedes the older value");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::modify::{Modify, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 
-/// The tick interval of the bench, in milliseconds.
+/// The tick interval of the harness, in milliseconds.
 const TICK_MS: u64 = 10;
 
 const APPEND: Modify<'static> = Modify::Append { value: b"!", bytes_max: 100 };
@@ -44,7 +44,7 @@ impl Bench {
     }
 }
 
-/// The stall timeout of the bench, and the shorter timeout that applies while other peers respond.
+/// The stall timeout of the harness, and the shorter timeout that applies while other peers respond.
 const GIVEN_UP_AFTER: Duration = Duration::from_millis(800);
 const SILENT_AFTER: Duration = Duration::from_millis(300);
 /// The maximum delay of a link check.
@@ -57,12 +57,12 @@ fn a_peer_whose_link_stands_still_is_passed_over_until_it_is_heard() {
     bench.set(b"v", QUORUM);
     bench.freeze([frozen]);
     bench.pass(SILENT_AFTER - LOOK);
-    assert!(bench.is_asked(frozen), "anybody may hesitate");
+    assert!(bench.is_asked(frozen), "a brief stall is tolerated");
     bench.pass(2 * LOOK);
     assert!(!bench.is_asked(frozen));
     let before = bench.requests(frozen).len();
     bench.set(b"w", QUORUM);
-    assert_eq!(bench.requests(frozen).len(), before, "another node stands in");
+    assert_eq!(bench.requests(frozen).len(), before, "a fallback replaces it");
     assert_eq!(bench.core.statistics().stood_in, 1);
     bench.thaw(frozen);
     assert!(bench.is_asked(frozen));
@@ -90,7 +90,7 @@ fn while_nobody_answers_nobody_is_passed_over_so_soon() {
     bench.set(b"v", QUORUM);
     bench.freeze([2, 3]);
     bench.pass(GIVEN_UP_AFTER - LOOK);
-    assert!(bench.is_asked(2) && bench.is_asked(3), "they may all wait for one disk");
+    assert!(bench.is_asked(2) && bench.is_asked(3), "all peers may be waiting for the same disk");
     bench.pass(2 * LOOK);
     assert!(!bench.is_asked(2) && !bench.is_asked(3));
     let tag = bench.set(b"w", QUORUM);
@@ -100,7 +100,7 @@ fn while_nobody_answers_nobody_is_passed_over_so_soon() {
     assert_eq!(
         bench.outcome(tag),
         Outcome::Modified(ModifyReply::Integer(1)),
-        "what one node can do is done"
+        "an operation at ONE still succeeds"
     );
 }
 
@@ -110,10 +110,10 @@ fn a_change_forwarded_to_a_silent_primary_is_led_by_the_next_replica_within_the_
     let first = bench.modify(&APPEND, (QUORUM, QUORUM));
     bench.freeze([2]);
     bench.pass(SILENT_AFTER + LOOK);
-    assert!(bench.is_open(first), "it may still be done");
+    assert!(bench.is_open(first), "the first primary may still reply");
     assert!(bench.requests(3).is_empty());
     let second = bench.modify(&APPEND, (QUORUM, QUORUM));
-    assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { .. })]), "the next replica leads");
+    assert!(matches!(bench.requests(3)[..], [(_, Message::Modify { .. })]), "the next replica is the primary");
     bench.answer(3, |_, request| Message::Modified {
         request,
         receipt: None,
@@ -141,8 +141,8 @@ fn what_is_under_way_does_not_wait_for_a_peer_that_was_given_up() {
     bench.freeze([2]);
     bench.pass(GIVEN_UP_AFTER + LOOK);
     assert_eq!(bench.outcome(all), timeout(3, 2));
-    assert_eq!(bench.replicated(write), (2, true), "WAIT hears, too");
-    assert_eq!(bench.shell.hints.len(), 2, "both rows are handed over later");
+    assert_eq!(bench.replicated(write), (2, true), "the count for WAIT is final");
+    assert_eq!(bench.shell.hints.len(), 2, "both rows get a hint");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_primary_that_wakes_up_reads_again_before_it_answers() {
     let asked = bench.shell.sent[0].to.0;
     bench.now.mono = bench.now.mono + Duration::from_secs(1);
     bench.serve(asked, &value(1, b"old"));
-    assert!(bench.is_open(tag), "another node may have led the key meanwhile");
+    assert!(bench.is_open(tag), "another node may have acted as primary meanwhile");
     // Another primary has indeed modified the key.
     let deleted = Record::of_register(version(2), None, None);
     bench.serve(asked, &deleted);

@@ -36,7 +36,7 @@ impl Bench {
         self.requests(node.0).is_empty()
     }
 
-    /// The recipient and the target of each `KeepHint` message sent.
+    /// The recipient and the target of each `StoreHint` message sent.
     fn hints_asked(&self) -> Vec<(NodeId, NodeId)> {
         let sent = self.shell.sent.iter();
         sent.filter_map(|sent| match Message::decode(&sent.bytes).unwrap() {
@@ -77,7 +77,7 @@ fn the_next_node_clockwise_stands_in_with_a_hint_and_counts() {
     bench.serve(walk[3].0, &Record::ABSENT);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
     assert_eq!(bench.replicated(tag), (3, true));
-    assert!(bench.shell.hints.is_empty() && bench.hints_asked().is_empty(), "one holder is enough");
+    assert!(bench.shell.hints.is_empty() && bench.hints_asked().is_empty(), "one hint holder is enough");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn strict_never_contacts_a_stand_in_and_keeps_the_hint_with_a_replica() {
     bench.down(walk[1].0);
     let tag = bench.set(b"v", STRICT);
     assert!(bench.is_idle(walk[3]) && bench.hints_sent(walk[2]).is_empty());
-    assert_eq!(bench.hints_here(), [walk[1]], "this node first");
+    assert_eq!(bench.hints_here(), [walk[1]], "this node is the preferred hint holder");
     bench.commit(true);
     bench.serve(walk[2].0, &Record::ABSENT);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
@@ -172,7 +172,7 @@ fn the_coordinator_itself_may_stand_in() {
     }
     let tag = bench.set(b"v", ONE);
     assert_eq!(bench.shell.applies.len(), 1);
-    assert_eq!(bench.hints_here().len(), 3, "it keeps the hints of all, for there is nobody else");
+    assert_eq!(bench.hints_here().len(), 3, "the only live node stores the hints for all replicas");
     bench.commit(true);
     assert!(matches!(bench.outcome(tag), Outcome::Written(_)));
     let tag = bench.read(ONE);
@@ -230,7 +230,7 @@ fn a_hint_whose_holder_stays_silent_is_kept_by_another() {
     bench.commit(true);
     bench.serve(walk[2].0, &Record::ABSENT);
     bench.wait(2_000);
-    assert_eq!(bench.hints_here(), [walk[1]], "the stand-in did not acknowledge");
+    assert_eq!(bench.hints_here(), [walk[1]], "the fallback did not acknowledge");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn over_the_bound_of_lingering_writes_hints_are_left_at_once() {
     assert!(!bench.is_open(tag));
     assert_eq!((bench.hints_here().len(), bench.shell.locks.len()), (4, 0));
     bench.wait(2_000);
-    assert_eq!(bench.hints_here().len(), 6, "those of the one that lingered, and no other twice");
+    assert_eq!(bench.hints_here().len(), 6, "only the background write adds hints at its deadline");
     assert_eq!(bench.shell.dropped_hints, 0);
 }
 
@@ -276,7 +276,7 @@ fn a_read_asks_stand_ins_only_when_there_are_too_few_replicas() {
     let repairs = bench.requests(walk[3].0);
     let (_, Message::Repair { record, .. }) = &repairs[0] else { panic!("not repaired: {repairs:?}") };
     assert_eq!(*record, value(1, b"v"));
-    assert_eq!(bench.hints_asked(), [(walk[3], walk[1])], "what it is repaired with its owner shall get");
+    assert_eq!(bench.hints_asked(), [(walk[3], walk[1])], "the repair of a fallback comes with a hint for the owner");
     bench.serve(walk[3].0, &value(1, b"v"));
     assert_eq!(bench.outcome(tag), Outcome::Record(value(1, b"v")));
 }
@@ -287,8 +287,8 @@ fn a_stand_in_alone_does_not_answer_for_a_replica_that_is_slow() {
     bench.down(walk[0].0);
     let tag = bench.read(ONE);
     bench.wait(100);
-    assert!(!bench.is_idle(walk[1]) && !bench.is_idle(walk[2]), "the other replica is asked");
-    assert!(bench.is_idle(walk[3]) && bench.is_open(tag), "the stand-in is not");
+    assert!(!bench.is_idle(walk[1]) && !bench.is_idle(walk[2]), "the other replica is contacted");
+    assert!(bench.is_idle(walk[3]) && bench.is_open(tag), "the fallback is not contacted");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn an_increment_answers_gives_its_lock_back_and_still_sees_to_silent_replicas() 
     // Node 3 has not yet replied to the first increment.
     [2, 3, 3].into_iter().for_each(|node| bench.serve(node, &Record::ABSENT));
     bench.wait(2_000);
-    assert_eq!((bench.hints_here().len(), bench.is_open(tag)), (1, false), "everybody has this one");
+    assert_eq!((bench.hints_here().len(), bench.is_open(tag)), (1, false), "all replicas have the second increment");
 }
 
 #[test]

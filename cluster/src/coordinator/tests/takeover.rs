@@ -39,7 +39,7 @@ fn if_the_first_replica_does_not_lead_the_second_does() {
         let mut bench = bench();
         let tag = bench.modify(&modify, (QUORUM, QUORUM));
         refuse(&mut bench, 2);
-        assert_eq!(is_taken_over(&bench, 3), Some(false), "nothing was done");
+        assert_eq!(is_taken_over(&bench, 3), Some(false), "the first replica has applied nothing");
         refuse(&mut bench, 3);
         assert_eq!(bench.outcome(tag), Outcome::Failed(Failure::NobodyLeads));
         assert_eq!(bench.shell.sent.len(), 2);
@@ -56,7 +56,7 @@ fn what_a_node_that_stops_has_not_answered_another_does() {
         result: Ok(ModifyReply::Integer(1)),
     });
     bench.core.peer_closes(&mut bench.shell, bench.now, NodeId(3));
-    assert!(bench.is_open(second), "it is with another node");
+    assert!(bench.is_open(second), "the RMW was forwarded to another node");
     bench.core.peer_closes(&mut bench.shell, bench.now, NodeId(2));
     bench.down(2);
     assert_eq!(bench.outcome(first), Outcome::Modified(ModifyReply::Integer(1)));

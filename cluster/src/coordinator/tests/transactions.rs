@@ -39,7 +39,7 @@ impl Bench {
         tag
     }
 
-    /// Parts that write the bench's key and one other key.
+    /// Parts that write the harness's key and one other key.
     pub(super) fn two(&self, record: &Record) -> Vec<Part> {
         vec![part(&self.key, record, true), part("other", record, true)]
     }
@@ -128,7 +128,7 @@ fn three_replicas_commit_in_two_rounds() {
     let mut bench = Bench::new();
     let tag = bench.commit_all(bench.two(&Record::ABSENT), None);
     bench.prepares(2);
-    assert!(bench.requests(2).is_empty(), "no vote is asked for before this node's own is on disk");
+    assert!(bench.requests(2).is_empty(), "no vote is requested before this node's vote is on disk");
     bench.commit(true);
     assert!(bench.shell.log.len() == 2 && bench.shell.applies.is_empty());
     bench.votes(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
@@ -292,7 +292,7 @@ fn keys_of_different_replicas_need_a_majority_of_each() {
     assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant is sent its own keys only");
     bench.prepares(near);
     bench.prepares(far[0]);
-    assert!(bench.shell.logging.is_empty(), "one of three is no majority");
+    assert!(bench.shell.logging.is_empty(), "one of three is not a majority");
     bench.prepares(far[1]);
     bench.commit(true);
     assert!(bench.requests(far[0]).is_empty(), "it is not decided yet");

@@ -62,9 +62,9 @@ impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
     /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`], without any effect, if a key has changed.
-    /// `is_fresh` states that all keys were read at the read level. `held` is the handle that the previous
+    /// `is_fresh` states that all keys were read at the read level. `retry_id` is the handle that the previous
     /// attempt of the same transaction returned.
-    #[expect(clippy::too_many_arguments, reason = "surroundings, then the operands")]
+    #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the transaction's arguments")]
     pub fn commit(
         &mut self,
         shell: &mut dyn Shell,
@@ -86,7 +86,7 @@ impl Coordinator {
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 
-    /// Takes over the locks and the priority of the previous attempt `held`.
+    /// Takes over the locks and the priority of the previous attempt `retry_id`.
     fn take_locks(&mut self, held: RequestId) -> (KeyLocks, Version) {
         let held = OpId::of_request(held).0;
         match self.operations.operation(held) {
@@ -166,7 +166,7 @@ pub(crate) struct CommitOp {
     counted: Vec<NodeId>,
     /// The decision, once this node has acknowledged one.
     learned: Arc<OnceLock<Decision>>,
-    /// The acknowledgements of rows that are outstanding from nodes that did not prepare them.
+    /// The acknowledgments of rows that are outstanding from nodes that did not prepare them.
     repairs: BTreeMap<NodeId, Repairs>,
     /// A large transaction may run until this time, regardless of the request timeout.
     allowed_until: MonoMicros,
@@ -322,7 +322,7 @@ impl CommitOp {
     /// rows.
     fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
-        assert!(!self.is_finished, "a transaction ends once");
+        assert!(!self.is_finished, "a transaction reports its outcome only once");
         self.is_finished = true;
         if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
             cx.env.rename_pusher();
@@ -367,7 +367,7 @@ impl Operation for CommitOp {
                 self.lock(cx)
             }
             (Phase::Validating(index), content) if is_own && response.round == VALIDATING => {
-                match validate_response(self.parts.get(index).expect("a record is read for a part"), content)
+                match validate_response(self.parts.get(index).expect("the part being validated exists"), content)
                 {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
                     validation => self.invalidated(cx, validation),

@@ -43,7 +43,7 @@ pub(super) struct PendingWrite {
     steps: Steps,
     outstanding: usize,
     failure: Option<Reason>,
-    /// Whether the coordinator has [cancelled](Environment::cancel) the intent during the write.
+    /// Whether the coordinator has [canceled](Environment::cancel) the intent during the write.
     is_cancelled: bool,
 }
 
@@ -149,8 +149,8 @@ impl Environment {
         state: &mut State,
         id: TransactionId,
     ) -> Option<(Requester, Content)> {
-        let entry = state.entries.get_mut(&id).expect("an entry stays while it is written");
-        let mut write = entry.write.take().expect("a write is under way");
+        let entry = state.entries.get_mut(&id).expect("an entry is not removed during its write");
+        let mut write = entry.write.take().expect("the entry has a write in progress");
         let has_applied = write.failure.is_none() && write.steps.applies_rows;
         if write.failure.is_none() {
             entry.note_written(&write);
@@ -310,7 +310,7 @@ impl Entry {
             intent.unlogged = None;
         }
         if write.steps.logs_record {
-            debug_assert!(write.record.promised >= self.record.promised, "promises only rise");
+            debug_assert!(write.record.promised >= self.record.promised, "promised ballots never decrease");
             debug_assert!(self.record.decision.is_none(), "a decision is final");
             self.record = write.record;
         }
@@ -358,7 +358,7 @@ impl Coordinator {
         let table = Arc::clone(&self.env.config.transactions);
         let mut state = table.lock();
         let write = state.entries.get_mut(&id).and_then(|entry| entry.write.as_mut());
-        let write = write.expect("an entry stays while it is written");
+        let write = write.expect("an entry is not removed during its write");
         (write.outstanding, write.failure) = (write.outstanding - 1, write.failure.or(failure));
         let ended =
             if write.outstanding == 0 { self.env.continue_write(shell, &mut state, id) } else { None };
@@ -384,6 +384,6 @@ pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'s
         Content::Prepared => Message::Prepared { request },
         Content::Voted(reply) => Message::Voted { request, reply },
         Content::Refused(reason) => Message::Failed { request, reason },
-        ref other => unreachable!("a participant does not reply {other:?}"),
+        ref other => unreachable!("unexpected reply of a participant: {other:?}"),
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> O
     if part.writes() && !cx.shell.begin_change(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
-    // Not `Extent::Ready`: a large collection that the row cache does not keep would fail every validation.
+    // Not `Projection::WholeIfReady`: a large collection that the row cache does not keep would fail every validation.
     let record = cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.to(Extent::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
 }
@@ -192,7 +192,7 @@ impl Operation for PrepareOp {
                 self.lock(cx)
             }
             (Some(index), content) => {
-                let part = self.intent.parts.get(index).expect("a record is read for a part");
+                let part = self.intent.parts.get(index).expect("the part being validated exists");
                 match validate_response(part, content) {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
                     validation => self.reject(cx, validation),

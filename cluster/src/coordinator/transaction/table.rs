@@ -177,7 +177,7 @@ impl TransactionTable {
         in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy })
     }
 
-    #[expect(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
+    #[expect(clippy::indexing_slicing, reason = "the index is taken modulo the length")]
     fn bucket(&self, key_hash: u64) -> &AtomicU32 {
         &self.filter[(key_hash >> 32) as usize % FILTER_BUCKETS]
     }

@@ -40,14 +40,14 @@ fn messages_are_bounded_and_pages_cover_everyone() {
         let syn = nodes[0].syn();
         assert!(
             syn.encoded_bytes() > MESSAGE_BYTES_MAX - 2 * DIGEST_BYTES_MAX,
-            "a page is as full as it can be"
+            "a page fills the message"
         );
         let before = seen.len();
         seen.extend(syn.digests.iter().map(|digest| digest.id));
-        assert!(seen.len() > before, "each page goes on where the last ended");
+        assert!(seen.len() > before, "each page starts where the previous one ended");
         let (ack, _) = deliver(&mut nodes[1], ids[0], &syn, START);
         let ack = ack.unwrap();
-        assert!(ack.digests.len() > 1_000, "later heartbeats come back: {}", ack.digests.len());
+        assert!(ack.digests.len() > 1_000, "the ACK carries the newer heartbeats: {}", ack.digests.len());
         deliver(&mut nodes[0], ids[1], &ack, START);
         pages += 1;
     }
@@ -94,10 +94,10 @@ fn news_does_not_wait_for_its_page() {
         nodes[0].tick(at_round(round), &mut Vec::new());
     }
     nodes[0].page_at = at + 1;
-    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "it is old by now");
+    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "piggybacking has ended");
     nodes[0].learn(&Delta { after: 2, entries: load(3).into(), ..delta }, &mut Vec::new());
     nodes[0].page_at = at + 1;
-    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "load is no news");
+    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "a load change is not piggybacked");
 }
 
 fn at_round(round: u64) -> MonoMicros {

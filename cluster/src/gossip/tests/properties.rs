@@ -214,7 +214,7 @@ fn messages_out_of_bounds_are_refused() {
     let entry = |kind, version, bytes| Entry { kind, version, value: vec![0; bytes].into() };
     let is_read = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
     assert!(is_read(&message(vec![entry(100, 1, ENTRY_BYTES_MAX)], 0)));
-    assert!(!is_read(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "too long a value");
+    assert!(!is_read(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "the value is too long");
     assert!(!is_read(&message(vec![entry(100, 0, 1)], 0)), "no version");
     assert!(!is_read(&message(vec![entry(100, 5, 1)], 5)), "not newer");
     assert!(!is_read(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "descending");
@@ -223,7 +223,7 @@ fn messages_out_of_bounds_are_refused() {
     assert!(is_read(&message(many(32), 0)));
     assert!(!is_read(&message(many(33), 0)), "too many");
     let heavy = (100..105).map(|kind| entry(kind, 1, 500)).collect();
-    assert!(!is_read(&message(heavy, 0)), "too much of one node");
+    assert!(!is_read(&message(heavy, 0)), "over the per-node size limit");
     let mut bytes = encoded(&message(many(1), 0));
     bytes.push(0);
     assert!(GossipMessage::decode(&bytes).is_err(), "bytes left over");
@@ -245,11 +245,11 @@ fn a_node_keeps_no_more_of_another_than_its_share() {
 #[test]
 fn kinds_of_a_newer_version_are_passed_on() {
     let mut nodes = nodes(3);
-    nodes[0].members.own_mut().entries.publish(vec![(200, b"what is to come".to_vec())]);
+    nodes[0].members.own_mut().entries.publish(vec![(200, b"a future entry".to_vec())]);
     exchange(&mut nodes, 0, 1, START);
     exchange(&mut nodes, 1, 2, START);
     let at = nodes[2].members.find(0, id(1)).unwrap();
-    assert_eq!(nodes[2].members.get(at).unwrap().entries.value(200), Some(&b"what is to come"[..]));
+    assert_eq!(nodes[2].members.get(at).unwrap().entries.value(200), Some(&b"a future entry"[..]));
 }
 
 #[test]

@@ -339,13 +339,13 @@ fn expired_siblings_are_not_shown_and_go_with_the_next_write() {
     assert_eq!(key.record.siblings(soon).len(), 1);
     let new = Modify::SetSibling { context: b"", value: b"new", expiry: None };
     let change = apply_in_context(&new, &key.record, soon, Dot { event: 1 << 40, actor: 1 }).unwrap();
-    let NewBody::Siblings { set, .. } = &change.row.unwrap().body else { panic!("a set") };
+    let NewBody::Siblings { set, .. } = &change.row.unwrap().body else { panic!("not a sibling set") };
     let set = SiblingSet::decode(set).unwrap();
     let kept: Vec<&[u8]> = set.siblings().iter().map(|sibling| sibling.value).collect();
     assert_eq!(kept, [&b"stays"[..], b"new"]);
     let context = key.context();
     key.run(&Modify::SetSibling { context: &context, value: b"late", expiry: Some(NOW) }, 1);
-    assert!(key.values().is_empty(), "a time that has passed deletes what was seen");
+    assert!(key.values().is_empty(), "an expiry in the past deletes the values in the context");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
     assert!(state.set.seen().len() < 10, "{} actors", state.set.seen().len());
     assert!(state.base > Version::ZERO);
     key.put(&before, b"merged");
-    assert_eq!(key.values().len(), 2, "a context from before the move still replaces what it has seen");
+    assert_eq!(key.values().len(), 2, "a context from before the new base still replaces the values that it covers");
 }
 
 /// Bytes beside the values: of the newest row's value, of the record, of the token.

@@ -136,7 +136,7 @@ fn a_cluster_that_was_off_has_seen_nobody_away() {
     world.at = world.at + 100 * GRACE;
     (1..=2).for_each(|id| world.start(id));
     world.run(GRACE / 2);
-    assert!(world.lapsed().is_empty(), "the third may need a moment longer");
+    assert!(world.lapsed().is_empty(), "the third node may just be slower to start");
     world.start(3);
     world.run(2 * GRACE);
     assert!(world.lapsed().is_empty());
@@ -158,7 +158,7 @@ fn a_minority_gives_nobody_up_and_neither_do_halves() {
         let mut world = World::new(nodes, 3);
         down.into_iter().for_each(|id| world.stop(id));
         world.run(3 * GRACE);
-        assert!(world.lapsed().is_empty(), "of {nodes}");
+        assert!(world.lapsed().is_empty(), "{nodes} nodes");
     }
 }
 
@@ -169,10 +169,10 @@ fn while_another_member_is_down_too_nobody_lapses() {
     world.run(GRACE / 2);
     world.stop(5);
     world.run(3 * GRACE);
-    assert!(world.lapsed().is_empty(), "they share slots: both lost would be too many");
+    assert!(world.lapsed().is_empty(), "they share slots, which must not lose two replicas");
     world.start(5);
     world.run(STEP);
-    assert!(world.lapsed().is_empty(), "it has its own account to keep");
+    assert!(world.lapsed().is_empty(), "node 5 must observe the full downtime itself");
     world.run(2 * GRACE);
     assert_eq!(world.lapsed(), [4]);
 }

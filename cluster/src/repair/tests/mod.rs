@@ -44,12 +44,12 @@ fn equal_nodes_find_that_out_in_a_few_messages_and_send_no_row() {
     let mut world = two_equal(20_000);
     world.run(Duration::from_secs(30));
     let ended: Vec<_> = world.nodes.values().flat_map(|node| &node.ended).collect();
-    assert_eq!(ended.len(), 1, "one of the two drives: {ended:?}");
+    assert_eq!(ended.len(), 1, "only one node initiates: {ended:?}");
     assert_eq!((world.rows_sent(), world.moved().keys_listed), (0, 0));
     assert!(world.bytes < 1_000 && world.messages < 40, "{} bytes, {} messages", world.bytes, world.messages);
     let clocks: Vec<Hlc> =
         [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified(id, slot))).collect();
-    assert!(clocks.iter().all(|&clock| clock.millis() >= 1_005_000), "both know, durably: {clocks:?}");
+    assert!(clocks.iter().all(|&clock| clock.millis() >= 1_005_000), "both nodes persisted the verified time: {clocks:?}");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn rows_that_differ_are_sent_and_hardly_any_other() {
         println!("{differ} of 20,000 differ: {rows} rows, {} bytes, {:?}", world.bytes, world.moved());
         assert!(rows as f64 <= differ as f64 * 1.1 + 4.0, "{rows} rows for {differ} that differ");
         let per_row = world.bytes / differ as u64;
-        assert!(per_row < 2_500, "{per_row} bytes for each");
+        assert!(per_row < 2_500, "{per_row} bytes per differing row");
     }
 }
 
@@ -86,7 +86,7 @@ fn a_node_that_has_nothing_gets_everything_in_steps_of_bounded_size() {
     world.assert_equal();
     assert_eq!(world.rows_sent(), 5_000);
     let compared = world.moved().ranges_compared;
-    assert!(compared < 64, "it looks no closer at what one side lacks: {compared}");
+    assert!(compared < 64, "ranges that one side lacks are not split: {compared}");
 }
 
 /// Counts the rows sent to a node that lacks `keys` keys held by two peers, one of which becomes reachable
@@ -111,11 +111,11 @@ fn what_a_node_lacks_it_gets_from_one_of_the_others() {
     // The sessions start together, or one nearly catches up with the other. The whole transfer takes 0.3 s.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
         let rows = rows_for_what_a_node_lacks(keys, delay);
-        assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} that it lacks, {delay:?} apart");
+        assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} missing keys, delay {delay:?}");
         rows
     });
     let mean = rows.iter().sum::<u64>() / rows.len() as u64;
-    assert!(mean <= keys * 11 / 10, "{mean} rows for {keys} that it lacks, on average");
+    assert!(mean <= keys * 11 / 10, "{mean} rows on average for {keys} missing keys");
 }
 
 #[test]
@@ -191,7 +191,7 @@ fn cells_of_a_counter_go_both_ways() {
     assert_eq!(
         world.rows_sent(),
         2 + 3 + 1 + 1,
-        "each record once each way, without the cell that is void by now"
+        "each record is sent once in each direction, without the superseded cell"
     );
 }
 
@@ -272,7 +272,7 @@ fn the_rate_bounds_what_goes_through() {
     all(&mut world);
     world.run(Duration::from_secs(5));
     let sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
-    assert!((300..=1_300).contains(&sent), "five seconds at 200 a second, and a step: {sent}");
+    assert!((300..=1_300).contains(&sent), "five seconds at 200 records/s, plus one step: {sent}");
     world.settle(MINUTE);
     world.assert_equal();
 }
@@ -295,7 +295,7 @@ fn a_peer_that_goes_away_costs_a_portion_and_no_more() {
             }
         })
     };
-    let (done, total) = progress(&world).expect("an exchange is under way");
+    let (done, total) = progress(&world).expect("a session is running");
     assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total}");
     world.down = vec![NodeId(2)];
     world.run(Duration::from_secs(30));
@@ -304,11 +304,11 @@ fn a_peer_that_goes_away_costs_a_portion_and_no_more() {
     assert_eq!(lost.2, Some(Trouble::PeerLost));
     world.down.clear();
     world.run(Duration::from_secs(1));
-    let (_, rest) = progress(&world).expect("it goes on");
-    assert!(rest < total - done + 4_096, "where it was: {rest}");
+    let (_, rest) = progress(&world).expect("the session resumes");
+    assert!(rest < total - done + 4_096, "it resumes where it stopped: {rest}");
     world.settle(MINUTE);
     world.assert_equal();
-    assert!(world.rows_sent() < 4_300, "what had come through is not sent again: {}", world.rows_sent());
+    assert!(world.rows_sent() < 4_300, "transferred rows are not sent again: {}", world.rows_sent());
 }
 
 #[test]
@@ -319,9 +319,9 @@ fn a_restart_goes_on_with_what_was_not_compared_lately() {
     assert!(compared > 0);
     [1, 2].into_iter().for_each(|id| world.restart(id));
     world.run(Duration::from_secs(60));
-    assert_eq!(world.moved().ranges_compared, compared, "all is remembered");
+    assert_eq!(world.moved().ranges_compared, compared, "the verified times survive a restart");
     world.run(MINUTE * 10);
-    assert!(world.moved().ranges_compared > compared, "until it is due");
+    assert!(world.moved().ranges_compared > compared, "the next periodic session runs");
 }
 
 #[test]
@@ -381,11 +381,11 @@ fn marked_slots_are_compared_soon_and_their_marks_go() {
         world.node(node).drop_hint("missed", version(1_030_000, 1));
     }
     world.run(Duration::from_secs(20));
-    assert!(!world.node(3).read("missed").is_absent(), "long before the interval is over");
+    assert!(!world.node(3).read("missed").is_absent(), "repaired well before the periodic session");
     world.run(Duration::from_secs(20));
     world.assert_equal();
     assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
-    assert!(ended(&world) - before <= 6, "and then there is peace");
+    assert!(ended(&world) - before <= 6, "no further sessions run");
 }
 
 #[test]
@@ -402,7 +402,7 @@ fn marks_wait_until_all_replicas_are_up() {
         world.run(Duration::from_secs(5));
     }
     let ended: usize = world.nodes.values().map(|node| node.ended.len()).sum();
-    assert_eq!(ended, before, "a mark at every write, and no exchange for each");
+    assert_eq!(ended, before, "marks start no session while a replica is down");
     world.down.clear();
     world.run(Duration::from_secs(30));
     world.assert_equal();
@@ -473,7 +473,7 @@ fn rows_of_others_do_not_wait_for_a_replica_that_is_to_come_back_empty() {
     }
     world.down.push(NodeId(2));
     world.run(10 * MINUTE);
-    assert!(!world.node(1).store.marked_slots().unwrap().is_empty(), "it may have other rows of them");
+    assert!(!world.node(1).store.marked_slots().unwrap().is_empty(), "the marks stay while node 2 is down");
     world.node(1).core.set_lapsed([NodeId(2)].into());
     world.run(2 * MINUTE);
     assert!(world.node(1).store.marked_slots().unwrap().is_empty());

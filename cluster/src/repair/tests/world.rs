@@ -154,12 +154,12 @@ impl World {
         }
     }
 
-    /// Runs until no session is running or requested. Panics if that takes longer than `most`.
+    /// Runs until no session is running or requested. Panics if that takes longer than `timeout`.
     pub(super) fn settle(&mut self, most: Duration) {
         let end = self.now + most;
         self.run(Duration::from_millis(100));
         while self.is_busy() {
-            assert!(self.now < end, "it never ends: {:?}", self.nodes[&NodeId(1)].core.status(self.now));
+            assert!(self.now < end, "anti-entropy did not finish: {:?}", self.nodes[&NodeId(1)].core.status(self.now));
             self.run(Duration::from_millis(100));
         }
     }

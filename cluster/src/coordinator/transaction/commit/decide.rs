@@ -290,12 +290,12 @@ impl CommitOp {
     }
 
     pub(super) fn advance_proposing(&mut self, cx: &mut Context<'_>) -> Action {
-        let Phase::Proposing(proposer) = &mut self.phase else { unreachable!("it is proposing") };
+        let Phase::Proposing(proposer) = &mut self.phase else { unreachable!("only called in the proposing phase") };
         // A decision that this node has acknowledged takes precedence: after that the records may be deleted,
         // and other nodes presume an abort.
         match self.learned.get().map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision)) {
             NextStep::Decided(Decision::Commit) => self.committed(cx),
-            // Records are deleted without the acknowledgement of a node that is outside the ring.
+            // Records are deleted without the acknowledgment of a node that is outside the ring.
             NextStep::Decided(Decision::Abort) if !cx.env.ring.contains(cx.env.config.node) => {
                 self.time_out()
             }
@@ -314,7 +314,7 @@ impl CommitOp {
         debug_assert_ne!(
             self.learned.get(),
             Some(&Decision::Commit),
-            "a committed transaction is not cancelled"
+            "a committed transaction must not be canceled"
         );
         let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
         let is_durable = self.members.take().is_some();
