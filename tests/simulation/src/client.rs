@@ -1,4 +1,4 @@
-//! Simulated clients. Each runs one step at a time through one node, and fails over when that node fails it.
+//! Simulated clients. Each runs one step at a time through one node, and switches nodes after a failure.
 
 use gyre_cluster::coordinator::Tag;
 

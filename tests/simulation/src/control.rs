@@ -146,7 +146,7 @@ impl Node {
                     core.close(shell, now, tag, KeyRef::new(db, &key));
                 });
             }
-            Effect::Evict(_) => unreachable!("no simulated node has a limit"),
+            Effect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
             Effect::Judged { peer, down } => {
                 env.suspicions += u64::from(down.is_some());
                 self.each_core(
@@ -167,7 +167,7 @@ impl Node {
                 env.exchanges += u64::from(trouble.is_none());
             }
             Effect::Dial { .. } | Effect::Join { .. } | Effect::GiveUp(_) => {
-                unreachable!("nodes here belong to a cluster from the start")
+                unreachable!("simulated nodes start as cluster members")
             }
             Effect::Changed(heard) => {
                 let wall = self.now(env.queue.now()).wall;
@@ -207,7 +207,7 @@ impl Node {
     pub(crate) fn send(&mut self, env: &mut Env, to: NodeId, bytes: &[u8]) {
         let Some(Process { hlc, topology, repaired, .. }) = &self.process else { return };
         let document;
-        let mut message = Message::decode(bytes).expect("what was encoded can be decoded");
+        let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
             // Under a planted bug, the control plane holds a different topology.
             document = topology.encode();
@@ -295,12 +295,12 @@ impl Node {
             has_rows(name, record) && !has_rows(name, &record.without_dead(clock))
         })?;
         let (name, status) = (String::from_utf8_lossy(&name), self.status(now));
-        Some(format!("node {} still has {record:?} of {name}, dead long ago: {status}", self.index))
+        Some(format!("node {} has not purged {record:?} of {name}, which was deleted or expired long ago: {status}", self.index))
     }
 
     /// The anti-entropy and tombstone GC status, for failure messages.
     pub(crate) fn status(&self, now: Micros) -> String {
-        let Some(process) = &self.process else { return "it does not run".into() };
+        let Some(process) = &self.process else { return "the node is not running".into() };
         let status = process.control.core.status(process.hlc.at(MonoMicros(now)));
         format!("{:?} {:?}", status.repair, status.purge)
     }

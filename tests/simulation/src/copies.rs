@@ -101,7 +101,7 @@ impl World {
             if now - *old_since > bound {
                 self.judged = key;
                 return Err(format!(
-                    "a client of node {node} has had {:?} of key {key} for {} ms though every read shows {newest:?}",
+                    "a client of node {node} has cached the stale {:?} of key {key} for {} ms, while quorum reads return {newest:?}",
                     copy.version,
                     (now - *old_since) / 1_000,
                 ));

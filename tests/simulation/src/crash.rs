@@ -14,11 +14,11 @@ use crate::report::Report;
 use crate::runner::Failure;
 use crate::world::World;
 
-/// When the first two are killed.
+/// The time of the first crash.
 const FIRST_AT: Micros = 10 * SECOND;
 /// The downtime: long enough for fallbacks to replace both nodes.
 const LENGTH: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
-/// The time until the next two are killed. Hints from the previous crash are often still pending.
+/// The time between two crashes. Hints from the previous crash are often still pending.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads listed in the report.
 const TOLD_MAX: usize = 20;
@@ -41,7 +41,7 @@ pub struct CrashReport {
 /// Repeatedly kills two of `nodes` nodes for two simulated minutes, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker finds a violation.
+/// [`SeedFailure`] if a checker finds a violation.
 pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, Failure> {
     let mut world = World::new(Plan::crashing(seed, nodes));
     world.env.queue.after(FIRST_AT, Event::Fault(FaultEvent::Crash));
@@ -105,7 +105,7 @@ impl fmt::Display for CrashReport {
         let CrashReport { run, crashes, reads, stale, told } = self;
         writeln!(
             f,
-            "{crashes} times two nodes crashed: {stale} of {reads} reads missed what was acknowledged"
+            "{crashes} two-node crashes: {stale} of {reads} reads missed an acknowledged write"
         )?;
         told.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{run}")

@@ -64,7 +64,7 @@ impl World {
         match result {
             Ok(()) => Ok(self.report.clone()),
             Err(what) => Err(format!(
-                "at {:.6} s: {what}\n{} nodes, RF {}, {:?}, skew {} µs, faults {:?}\nthe last operations on {}, at {:?}:\n{}",
+                "at {:.6} s: {what}\n{} nodes, RF {}, {:?}, skew {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
                 self.env.queue.now() as f64 / SECOND as f64,
                 self.plan.nodes,
                 self.plan.replication,
@@ -143,14 +143,14 @@ impl World {
         let truth = UnixMillis(truth_ms(self.env.queue.now()));
         for node in &self.nodes {
             if !node.is_running() || node.is_poisoned() {
-                return format!("node {} does not run", node.index);
+                return format!("node {} is not running", node.index);
             }
             let Some(process) = &node.process else { continue };
             if process.store.is_full() {
-                return format!("node {} has no room", node.index);
+                return format!("node {} has a full disk", node.index);
             }
             if !process.hlc.is_settled() || process.control.core.clock().state != ClockState::Agreed {
-                return format!("node {} does not go by its clock", node.index);
+                return format!("node {} has not agreed on the time with its peers", node.index);
             }
         }
         if let Some(what) = self.who_is_refused(truth).or_else(|| self.who_has_lapsed()) {
@@ -163,7 +163,7 @@ impl World {
                 }
                 let control = self.nodes[owner].process.as_ref().map(|process| &process.control.core);
                 if !control.is_some_and(|control| control.takes_rows(node_id(peer))) {
-                    return format!("node {owner} takes {peer} for dead, or its disk for full");
+                    return format!("node {owner} considers node {peer} down, or its disk full");
                 }
             }
         }
@@ -188,7 +188,7 @@ impl World {
     fn who_has_lapsed(&self) -> Option<String> {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let lapsed: BTreeSet<_> = processes.flat_map(|process| process.topology.lapsed()).collect();
-        (!lapsed.is_empty()).then(|| format!("{lapsed:?} have not come back empty"))
+        (!lapsed.is_empty()).then(|| format!("the expired members {lapsed:?} have not rejoined"))
     }
 
     /// Checks linearizability (invariant 14).
@@ -205,7 +205,7 @@ impl World {
         let end = self.env.queue.now() + HINTS_TIME_MAX;
         while let Some(what) = self.nodes.iter().find_map(|node| {
             let stats = node.process.as_ref()?.store.hint_stats();
-            (!stats.is_empty()).then(|| format!("node {} still keeps hints: {stats:?}", node.index))
+            (!stats.is_empty()).then(|| format!("node {} still holds hints: {stats:?}", node.index))
         }) {
             if self.env.queue.now() > end {
                 return Err(what);
@@ -229,7 +229,7 @@ impl World {
             let open = self.nodes.iter().find(|node| !node.has_compared_since(&self.ring, since));
             let Some(open) = open else { return Ok(()) };
             if self.env.queue.now() > end {
-                return Err(format!("node {} has not compared everything: {}", open.index, open.status(end)));
+                return Err(format!("node {} has not completed anti-entropy: {}", open.index, open.status(end)));
             }
             self.run_until(self.env.queue.now() + SECOND)?;
         }
@@ -250,7 +250,7 @@ impl World {
                 continue;
             }
             if let Some(other) = sums.find(|(_, sums)| Some(sums) != first.as_ref().map(|(_, sums)| sums)) {
-                return Err(format!("the trees of slot {slot} differ: {first:?}, {other:?}"));
+                return Err(format!("the Merkle digests of slot {slot} differ: {first:?}, {other:?}"));
             }
         }
         Ok(())
@@ -276,7 +276,7 @@ impl World {
                 let is_gone = before.as_ref().is_some_and(|shown| shown.expiry.is_none()) && before != after;
                 if is_back || is_gone {
                     return Err(format!(
-                        "purging has changed what a replica shows from {before:?} to {after:?}"
+                        "tombstone GC changed a replica's visible value from {before:?} to {after:?}"
                     ));
                 }
             }
@@ -305,7 +305,7 @@ impl World {
     /// Checks for leaks: every operation has ended, and every lock is free (invariant 10).
     fn check_idle(&self) -> Result<(), String> {
         if let Some(operation) = self.history.unsettled().next() {
-            return Err(format!("it never ended\n{operation}"));
+            return Err(format!("an operation never ended\n{operation}"));
         }
         for node in &self.nodes {
             let Some(process) = &node.process else { continue };
@@ -320,7 +320,7 @@ impl World {
             }
             let left: usize = process.workers.iter().map(|worker| worker.core.in_flight()).sum();
             if left > 0 {
-                return Err(format!("node {} has {left} operations left over", node.index));
+                return Err(format!("node {} still has {left} operations in flight", node.index));
             }
         }
         Ok(())
@@ -337,7 +337,7 @@ impl World {
                 let levels = Levels { read: level, write: level, quorums: Quorums::Strict };
                 let tag = self.ask(None, node, worker, Intent { key, action: Action::Get, levels });
                 let Outcome::Record(record) = self.outcome_of(tag)? else {
-                    return Err(format!("a healed cluster failed\n{}", self.history.get(tag)));
+                    return Err(format!("a read failed after the cluster had healed\n{}", self.history.get(tag)));
                 };
                 if level == Consistency::All {
                     let wall = UnixMillis(truth_ms(self.env.queue.now()));
@@ -413,7 +413,7 @@ impl World {
             let alive = |record: &Record| meaning(&record.without_dead(hidden), key.key_ref());
             if alive(&read) != alive(&scanned) {
                 return Err(format!(
-                    "node {}: a read of {} finds {read:?}, a scan {scanned:?}",
+                    "node {}: a read of {} returns {read:?}, but a scan returns {scanned:?}",
                     node.index,
                     String::from_utf8_lossy(&key.name)
                 ));
@@ -421,7 +421,7 @@ impl World {
         }
         if let Some((name, record)) = scanned.first_key_value() {
             return Err(format!(
-                "node {}: a key that nobody wrote: {} {record:?}",
+                "node {}: found a key that no operation wrote: {} {record:?}",
                 node.index,
                 String::from_utf8_lossy(name)
             ));

@@ -70,7 +70,7 @@ pub(crate) enum NodeLocal {
     Control { at: u64 },
     /// All rows that the workers accepted before they fenced off earlier epochs are on disk.
     Fenced { epoch: u64 },
-    /// A background job of the control plane has completed, after `took`.
+    /// A background job of the control plane has completed, after the given duration.
     Job { job: Box<Job>, took: Micros },
 }
 

@@ -230,7 +230,7 @@ impl World {
         self.block(pairs, length);
     }
 
-    /// Blocks the (sender, receiver) `pairs` for `length`.
+    /// Blocks the (sender, receiver) `pairs` for `duration`.
     pub(crate) fn block(&mut self, pairs: Vec<(usize, usize)>, length: Micros) {
         pairs.iter().filter(|(from, to)| from != to).for_each(|&(from, to)| self.env.network.block(from, to));
         let pairs = pairs.into_iter().filter(|(from, to)| from != to).collect();

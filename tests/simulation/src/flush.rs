@@ -49,7 +49,7 @@ impl World {
                 self.checkers.flushed(known);
             }
             Outcome::Failed(_) => {}
-            other => self.violated(Err(format!("a flush ended in {other:?}"))),
+            other => self.violated(Err(format!("a flush has the unexpected outcome {other:?}"))),
         }
     }
 }

@@ -18,9 +18,9 @@ const FIRST_AT: Micros = 10 * SECOND;
 const LENGTH: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
-/// After this time, no operation fails that another node can serve.
+/// The deadline for detecting a freeze. After it, operations that another node can serve must succeed.
 const NOTICED_WITHIN: Micros = SECOND;
-/// A partitioned node has reconnected by then. Until then, it may receive requests as a primary.
+/// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a primary.
 const BACK_WITHIN: Micros = 3 * SECOND;
 
 /// A period in which a node or link was unresponsive.
@@ -58,7 +58,7 @@ pub struct FreezeReport {
 /// `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
+/// [`SeedFailure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
 pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, Failure> {
     let mut world = World::new(Plan::freezing(seed, nodes));
     world.env.queue.after(FIRST_AT, crate::event::Event::Fault(FaultEvent::Freeze));
@@ -134,7 +134,7 @@ impl fmt::Display for FreezeReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{} freezes: {} operations done, {} failed within a second, {} when all was back, {} otherwise; the longest took \
+            "{} freezes: {} operations done, {} failed in the first second, {} just after a thaw, {} otherwise; maximum latency \
              {} ms",
             self.freezes,
             self.done,

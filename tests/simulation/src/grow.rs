@@ -40,7 +40,7 @@ pub struct GrowReport {
 /// Grows a cluster to `nodes` nodes, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker finds a violation, or the ring does not change.
+/// [`SeedFailure`] if a checker finds a violation, or the ring does not change.
 pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
     let mut world = World::new(Plan::growing(seed, nodes));
     let owners = world.plan.owners;
@@ -72,7 +72,7 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
 }
 
 impl World {
-    /// Runs until `is_there` holds on every node. It receives the transition step and the number of ring
+    /// Runs until the predicate holds on every node. It receives the transition step and the number of ring
     /// owners.
     fn run_until_ring(&mut self, is_there: impl Fn(Option<Step>, usize) -> bool) -> Result<(), String> {
         let end = self.env.queue.now() + STEP_TIME_MAX;
@@ -96,8 +96,8 @@ impl fmt::Display for GrowReport {
         let GrowReport { run, nodes, seconds, decide_messages, document_bytes, gossip_bytes } = self;
         writeln!(
             f,
-            "{} nodes and {} more after {seconds} s, {} s of them in two halves; a node sent {decide_messages:.1} messages about \
-             decisions and {:.1} kB of documents, and {gossip_bytes:.1} bytes of gossip for each member and second",
+            "{} nodes grew by {} in {seconds} s, including a partition of {} s; each node sent {decide_messages:.1} Paxos \
+             messages, {:.1} kB of topology documents, and {gossip_bytes:.1} bytes of gossip per member and second",
             nodes.0,
             nodes.1,
             SPLIT_FOR / SECOND,

@@ -210,7 +210,7 @@ impl Operation {
         (self.siblings, self.elements) = (None, None);
     }
 
-    /// Whether the operation is a guarantee: later operations may rely on what it read or wrote.
+    /// Whether later operations may rely on what this operation read or wrote.
     pub(crate) fn is_promise(&self) -> bool {
         self.is_binding && !self.is_tainted
     }
@@ -231,7 +231,7 @@ impl History {
     }
 
     pub(crate) fn add(&mut self, operation: Operation) {
-        debug_assert_eq!(operation.tag, self.next_tag(), "tags are places in the history");
+        debug_assert_eq!(operation.tag, self.next_tag(), "a tag is an index into the history");
         self.unsettled.insert(operation.tag.0);
         self.operations.push(operation);
     }

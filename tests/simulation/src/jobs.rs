@@ -22,7 +22,7 @@ use crate::surroundings::Env;
 const MISSED_EVERY: Slot = 4;
 
 impl Node {
-    /// Runs `job`, with the simulated duration `took`, and passes the result to the control plane.
+    /// Runs `job`, whose simulated duration has elapsed, and passes the result to the control plane.
     pub(crate) fn work(&mut self, env: &mut Env, job: Job, took: Micros) {
         let wall = self.now(env.queue.now()).wall;
         let Some(process) = &mut self.process else { return };

@@ -42,7 +42,7 @@ pub(crate) fn topology(plan: &Plan, vnodes: u32) -> Arc<Topology> {
     };
     let mut topology = Topology::form(1, "simulated", plan.replication as u8, (0..plan.owners).map(member));
     for node in plan.owners..plan.nodes {
-        topology.admit(&member(node)).expect("there is room");
+        topology.admit(&member(node)).expect("the cluster is below its member limit");
     }
     Arc::new(topology)
 }
@@ -52,7 +52,7 @@ pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Op
     let known = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
     let mut topology = known.unwrap_or_else(|| (*env.topology).clone());
     let current = Member { incarnation, ..topology.members[&id].clone() };
-    topology.renew(&current).expect("it is a member");
+    topology.renew(&current).expect("the node is a member");
     store.meta_put(META_TOPOLOGY, &topology.encode()).ok()?;
     store.set_horizons(&topology.horizons_by_database()).ok()?;
     Some(topology)
@@ -86,9 +86,9 @@ impl Node {
     /// Merges a received topology document.
     pub(crate) fn told_document(&mut self, env: &mut Env, bytes: &[u8]) {
         let Some(process) = &self.process else { return };
-        let other = Topology::decode(bytes).expect("what was encoded can be decoded");
+        let other = Topology::decode(bytes).expect("peers send valid topology documents");
         let mut topology = process.topology.clone();
-        if topology.merge(&other).expect("all are of one cluster").any() {
+        if topology.merge(&other).expect("all nodes belong to one cluster").any() {
             self.install(env, topology);
         }
     }
@@ -138,7 +138,7 @@ impl Node {
         self.control(env, Input::Topology { topology: Box::new(topology), ring });
     }
 
-    /// Under that planted bug, updates the control plane's document when a peer goes down or returns.
+    /// Under [`Mutation::HorizonNotAgreed`], updates the control plane's document when a peer goes down or returns.
     pub(crate) fn distort_topology(&mut self, env: &mut Env) {
         if env.mutation == Some(Mutation::HorizonNotAgreed) {
             self.tell_topology(env);
@@ -176,7 +176,7 @@ impl Node {
             put.and_then(|()| store.meta_put(META_INCARNATION, &last))
                 .and_then(|()| store.persist_clock(*clock))
                 .and_then(|()| store.sync())
-                .expect("a new disk takes it");
+                .expect("writes to a new disk succeed");
         });
     }
 }
@@ -225,10 +225,10 @@ impl World {
         if length >= grace && until.is_none_or(|until| until + NOTICE > now) {
             return Ok(());
         }
-        Err(format!("node {node} was given up, though it was away only for {} s", length / SECOND))
+        Err(format!("node {node} expired although it was down for only {} s", length / SECOND))
     }
 
-    /// Records the start of an absence when a process stops, or its end (`is_away` is `false`) when the node
+    /// Records the start of an absence when a process stops, or its end when the node
     /// has a link again.
     pub(crate) fn note_absence(&mut self, node: usize, is_away: bool) {
         let now = self.env.queue.now();

@@ -12,7 +12,7 @@
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::cast_sign_loss,
-    reason = "a harness over its own small numbers, where a panic is a failed run"
+    reason = "the harness uses only its own small numbers, and a panic fails the run"
 )]
 
 mod checkers;

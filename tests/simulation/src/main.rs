@@ -1,4 +1,4 @@
-//! `simulate`: runs seeds, shows progress, and tells how to run a failing one again.
+//! `simulate`: runs a range of seeds, reports progress, and prints the command that reproduces a failure.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use gyre_simulation::{
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
                      [--mutation NAME] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
-/// How often progress is shown, in seeds.
+/// The number of seeds between two progress lines.
 const PROGRESS: u64 = 50;
 
 struct Arguments {
@@ -24,7 +24,7 @@ struct Arguments {
     keeps_going: bool,
 }
 
-/// A case that is always the same but for its seed.
+/// A fixed fault scenario. The seed determines only its random details.
 #[derive(Clone, Copy, Debug)]
 enum Scene {
     Split,
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     let done = |seed: u64, _: &Report| {
         let finished = finished.fetch_add(1, Ordering::Relaxed) + 1;
         if finished.is_multiple_of(PROGRESS) {
-            println!("{finished} seeds well, seed {seed} among the last, {:.0?}", started.elapsed());
+            println!("{finished} seeds passed (most recently seed {seed}) in {:.0?}", started.elapsed());
         }
     };
     let Arguments { seeds, threads, options, scene, keeps_going } = arguments;
@@ -62,18 +62,18 @@ fn main() -> ExitCode {
         Ok(report) => {
             let minutes = started.elapsed().as_secs_f64() / 60.0;
             println!("{report}");
-            println!("{:.1} simulated hours a minute ({minutes:.2} minutes)", report.hours / minutes);
+            println!("{:.1} simulated hours per minute ({minutes:.2} minutes elapsed)", report.hours / minutes);
             ExitCode::SUCCESS
         }
         Err(failure) => {
             eprintln!("seed {} failed: {}", failure.seed, failure.what);
-            eprintln!("again: {}", replay_command(failure.seed, options));
+            eprintln!("to reproduce: {}", replay_command(failure.seed, options));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs `seeds` in order and prints each failure. Stops at the first failure unless `keeps_going`.
+/// Runs `seeds` in order and prints each failure. Stops at the first failure unless `--keep-going` was given.
 fn run_each(
     seeds: std::ops::Range<u64>,
     keeps_going: bool,
@@ -92,7 +92,7 @@ fn run_each(
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs one seed of `scene` and returns its report as text.
+/// Runs one seed of a scenario and returns its report as text.
 fn play(scene: Scene, seed: u64, nodes: Option<usize>) -> Result<String, Failure> {
     match scene {
         Scene::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),

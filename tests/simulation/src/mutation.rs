@@ -163,9 +163,9 @@ impl Mutation {
             Mutation::QuorumOffByOne => "quorum-off-by-one",
             Mutation::HintLostInCrash => "hint-lost-in-crash",
             Mutation::HintDroppedEarly => "hint-dropped-early",
-            Mutation::OwnClockBelieved => "own-clock-believed",
+            Mutation::OwnClockBelieved => "own-clock-trusted",
             Mutation::ClockMarkForgotten => "clock-mark-forgotten",
-            Mutation::SweptAnew => "swept-anew",
+            Mutation::SweptAnew => "sweep-assigns-versions",
             Mutation::TreeMissesLeaf => "tree-misses-leaf",
             Mutation::DirtyMarkLost => "dirty-mark-lost",
             Mutation::ActorReused => "actor-reused",
@@ -175,17 +175,17 @@ impl Mutation {
             Mutation::DeadlineIgnored => "deadline-ignored",
             Mutation::PurgedByAge => "purged-by-age",
             Mutation::TombstonePurgedAlone => "tombstone-purged-alone",
-            Mutation::HorizonNotAgreed => "horizon-not-agreed",
-            Mutation::LapsedKept => "lapsed-kept",
-            Mutation::OvertakenIgnored => "overtaken-ignored",
-            Mutation::ApartIgnored => "apart-ignored",
-            Mutation::LeaderFirst => "leader-first",
-            Mutation::ChangeUnmarked => "change-unmarked",
-            Mutation::TakenOverAccepted => "taken-over-accepted",
-            Mutation::TakenOverDone => "taken-over-done",
+            Mutation::HorizonNotAgreed => "watermark-not-agreed",
+            Mutation::LapsedKept => "expired-member-keeps-data",
+            Mutation::OvertakenIgnored => "superseded-ignored",
+            Mutation::ApartIgnored => "cas-conflict-ignored",
+            Mutation::LeaderFirst => "primary-first",
+            Mutation::ChangeUnmarked => "rmw-unmarked",
+            Mutation::TakenOverAccepted => "old-primary-accepted",
+            Mutation::TakenOverDone => "failover-runs-twice",
             Mutation::KeysUnlocked => "keys-unlocked",
             Mutation::BridgeIgnored => "bridge-ignored",
-            Mutation::RepairUntold => "repair-untold",
+            Mutation::RepairUntold => "repair-skips-invalidation",
             Mutation::AcceptanceAssumed => "acceptance-assumed",
             Mutation::ValidationSkipped => "validation-skipped",
             Mutation::CoordinatorFirst => "coordinator-first",
@@ -235,7 +235,7 @@ impl FromStr for Mutation {
         Mutation::ALL
             .into_iter()
             .find(|mutation| mutation.name() == name)
-            .ok_or_else(|| format!("no mutation is called {name}; there are {}", names()))
+            .ok_or_else(|| format!("unknown mutation {name}; expected one of: {}", names()))
     }
 }
 

@@ -188,7 +188,7 @@ impl Network {
         }
         self.sent.count(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one. A rejected
-        // compare-and-set (`Change`) is a promise that the row was not stored, which a second copy would break.
+        // compare-and-set is a promise that the row was not stored, which a second copy would break.
         let may_repeat = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
             Message::Modify { .. } | Message::Change { .. } => false,
@@ -391,7 +391,7 @@ impl Network {
         }
     }
 
-    /// Makes messages from `from` to `to` take `times` as long.
+    /// Makes messages from `from` to `to` slower by the given factor.
     pub(crate) fn set_slowness(&mut self, from: usize, to: usize, times: u16) {
         self.slowness[from * self.nodes + to] = times;
     }
@@ -463,7 +463,7 @@ impl Network {
     }
 
     /// Handles a stop of `node`. Its own links close immediately, and the owners of links to it detect the
-    /// failure within `notice`.
+    /// failure within the given time.
     pub(crate) fn node_stopped(
         &mut self,
         queue: &mut Queue<Event>,

@@ -122,7 +122,7 @@ impl Locks {
 
     /// Releases a lock. Returns the waiter that now holds it, if any.
     pub(crate) fn unlock(&mut self, key_hash: u64) -> Option<(usize, OpId)> {
-        let next = self.0.get_mut(&key_hash).expect("only a held lock is given back").pass_on();
+        let next = self.0.get_mut(&key_hash).expect("only a held lock is released").pass_on();
         if next.is_none() {
             self.0.remove(&key_hash);
         }
@@ -200,9 +200,9 @@ impl Node {
         let Some(topology) = lapse::open(&store, id, incarnation, env) else { return false };
         topology.horizons.values().for_each(|horizon| hlc.raise_to(horizon.hlc));
         let rings = env.rings(&topology.plan);
-        let log = store.transaction_log().expect("a disk in memory can be read");
+        let log = store.transaction_log().expect("the in-memory disk is readable");
         let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
-        let transactions = Arc::new(TransactionTable::load(log).expect("what was logged can be loaded"));
+        let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let config = CoordinatorConfig {
             large_bytes: LARGE_BYTES,
             process: self.boot.into(),
@@ -354,7 +354,7 @@ impl Node {
         if self.refuses(env, from) {
             return false;
         }
-        let message = Message::decode(&packet.bytes).expect("what was encoded can be decoded");
+        let message = Message::decode(&packet.bytes).expect("peers send valid messages");
         let is_of_clocks = matches!(message, Message::Ping { .. } | Message::Pong { .. });
         if env.mutation != Some(Mutation::ClockNotMerged)
             && !is_of_clocks
@@ -428,7 +428,7 @@ impl Node {
     /// Planted bug: rewrites a transaction as if it had read this node's records, for all keys or only for
     /// those with counter cells.
     fn as_seen(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
-        let mut intent = Intent::decode(bytes).expect("what is sent can be read");
+        let mut intent = Intent::decode(bytes).expect("a sent intent is well-formed");
         for part in &mut intent.parts {
             let held = self.holds(part.key());
             if !is_for_counters || held.has_counters() {
@@ -451,13 +451,13 @@ impl Node {
         }
     }
 
-    /// Runs `look` on the store, opening it temporarily if no process is running.
+    /// Runs a closure on the store, opening it temporarily if no process is running.
     pub(crate) fn with_store<R>(&self, look: impl FnOnce(&Store) -> R) -> R {
         match &self.process {
             Some(process) => look(&process.store),
             None => {
                 let options = StoreOptions { row_cache_bytes: 0, ..self.options.clone() };
-                look(&Store::open_memory(&self.disk, &options).expect("a disk in memory can be read"))
+                look(&Store::open_memory(&self.disk, &options).expect("the in-memory disk is readable"))
             }
         }
     }

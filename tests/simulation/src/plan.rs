@@ -315,7 +315,7 @@ impl Plan {
         Plan { is_tracking: true, keys, flush_gap: None, sloppy_per_mille: plan.sloppy_per_mille / 2, ..plan }
     }
 
-    /// The plan of a run with transactions. In half of them many things fail at once, under STRICT, and every guarantee must hold.
+    /// The plan of a run with transactions. Half of these runs combine many faults under STRICT, where every guarantee must hold.
     pub(crate) fn transacting(seed: u64, options: Options) -> Plan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
@@ -518,7 +518,7 @@ fn fair_weather() -> Weather {
     }
 }
 
-/// Chooses the network conditions. With `is_kind`, no message is rejected because of a full queue.
+/// Chooses the network conditions. With unbounded queues, no message is rejected because of a full queue.
 fn weather(random: &mut Random, is_kind: bool) -> Weather {
     let (latency, jitter) = random.pick(&[(50, 200), (100, 2 * MS), (5 * MS, 5 * MS), (20 * MS, 60 * MS)]);
     Weather {

@@ -55,8 +55,8 @@ impl fmt::Display for Refusals {
         let Refusals { stopped, settling, failed, strict, sloppy, overloaded } = self;
         write!(
             f,
-            "unavailable: {stopped} on nodes that did not run, {settling} on nodes that compared clocks, {failed} on nodes whose \
-             disk had failed, {strict} STRICT and {sloppy} SLOPPY for want of live nodes, {overloaded} on nodes with too much to do"
+            "unavailable: {stopped} on stopped nodes, {settling} before clock agreement, {failed} on nodes with a \
+             failed disk, {strict} STRICT and {sloppy} SLOPPY with too few live nodes, {overloaded} on overloaded nodes"
         )
     }
 }

@@ -78,8 +78,9 @@ pub struct Report {
     pub transactions: [u64; 3],
     /// Transaction retries.
     pub transactions_repeated: u64,
-    /// Client-side cache entries created. `copies_dropped` counts those that were invalidated.
+    /// Client-side cache entries created.
     pub copies: u64,
+    /// Client-side cache entries invalidated.
     pub copies_dropped: u64,
     /// Anti-entropy sessions that completed.
     pub exchanges: u64,
@@ -178,12 +179,12 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "{} runs of {} nodes in sum: {:.2} simulated hours, {} events, hash {:016x}",
+            "{} runs with {} nodes in total: {:.2} simulated hours, {} events, hash {:016x}",
             self.runs, self.nodes, self.hours, self.events, self.hash
         )?;
         writeln!(
             f,
-            "operations: {} asked, {} done, {} unavailable, {} timed out, {} lost with their node, {} given up; {} on strings in some order",
+            "operations: {} requested, {} done, {} unavailable, {} timed out, {} lost in crashes, {} abandoned; {} checked as linearizable",
             self.operations,
             self.done,
             self.unavailable,
@@ -198,14 +199,14 @@ impl fmt::Display for Report {
             let repeated = self.transactions_repeated;
             writeln!(
                 f,
-                "transactions: {committed} committed, {refused} refused, {in_doubt} in doubt; {repeated} runs were repeated"
+                "transactions: {committed} committed, {refused} rejected, {in_doubt} in doubt; {repeated} retries"
             )?;
         }
         writeln!(
             f,
-            "faults: {} struck, {} processes stopped, {} batches lost with power, {} disks lost, {} failed and {} full, {} messages refused for \
-             their clock, {} writes lost to earlier ones where most clocks were wrong or a node began among too few ({} times); nodes \
-             were suspected {} times, and fell silent {} times",
+            "faults: {} injected, {} crashes, {} batches lost in power failures; {} disks lost, {} failed and {} full; \
+             {} messages rejected for clock drift, {} writes superseded by earlier ones ({} undetected clock errors); \
+             peers were marked down {} times and unresponsive {} times",
             self.strikes,
             self.stops,
             self.batches_lost,
@@ -220,8 +221,10 @@ impl fmt::Display for Report {
         )?;
         write!(
             f,
-            "rows: {} stamped in {} commits, {} handed over for hints, {} swept, {} dead keys removed, {} nodes came back empty after a long absence, {} of {} flushes done, {} rows sent in {} exchanges, {} decisions on the ring, {} copies kept by clients and {} of them said to be old; after healing {} keys agreed on all replicas ({} of \
-             them had to), {} more once they were read",
+            "rows: {} created in {} commits, {} sent by hinted handoff, {} swept; {} keys purged, {} expired members rejoined, \
+             {} of {} flushes acknowledged, {} rows sent in {} anti-entropy sessions, {} ring decisions, \
+             {} client-side cache entries ({} invalidated); after healing, {} keys had converged \
+             ({} were required to), and {} more converged later",
             self.stamps,
             self.commits,
             self.replayed,

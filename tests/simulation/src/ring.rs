@@ -94,12 +94,12 @@ impl World {
                 format!("{index}: {:?} {:?}", transition.obstacle(), transition.progress())
             });
             return Some(format!(
-                "the ring still changes: {plan:?}\n{}",
+                "the ring transition has not completed: {plan:?}\n{}",
                 obstacles.collect::<Vec<_>>().join("\n")
             ));
         }
         let other = processes().find(|(_, process)| process.topology.plan != *plan);
-        other.map(|(index, _)| format!("node {index} goes by another plan"))
+        other.map(|(index, _)| format!("node {index} uses a different ring plan"))
     }
 
     /// Sends the topology document to a newly connected peer, as the server does.

@@ -1,4 +1,4 @@
-//! Running seeds: one, or many side by side.
+//! Runs one seed, or a range of seeds on several threads.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -9,18 +9,18 @@ use crate::plan::{Options, Plan};
 use crate::report::Report;
 use crate::world::World;
 
-/// A seed under which something was wrong.
+/// A seed whose run violated an invariant or panicked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub seed: u64,
-    /// What was wrong.
+    /// A description of the violation or panic.
     pub what: String,
 }
 
 /// Runs one seed.
 ///
 /// # Errors
-/// [`Failure`] if a checker objects, or a core panics.
+/// [`SeedFailure`] if a checker finds a violation, or the run panics.
 pub fn run_seed(seed: u64, options: Options) -> Result<Report, Failure> {
     let plan = match options {
         Options { is_purging: true, .. } => Plan::purging,
@@ -35,15 +35,15 @@ pub fn run_seed(seed: u64, options: Options) -> Result<Report, Failure> {
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-            Err(Failure { seed, what: format!("a panic: {}", text.unwrap_or_default()) })
+            Err(Failure { seed, what: format!("panic: {}", text.unwrap_or_default()) })
         }
     }
 }
 
-/// Runs `seeds` on `threads` threads until one fails; `done` is told of each that did not.
+/// Runs `seeds` on `threads` threads until one fails. Invokes the callback for each seed that passes.
 ///
 /// # Errors
-/// The failure of the least failing seed among those that were run.
+/// The failure with the lowest seed among those that were run.
 pub fn run_seeds(
     seeds: std::ops::Range<u64>,
     options: Options,
@@ -63,11 +63,11 @@ pub fn run_seeds(
             match run_seed(seed, options) {
                 Ok(report) => {
                     done(seed, &report);
-                    total.lock().expect("no thread panics with it").add(&report);
+                    total.lock().expect("no thread panics while it holds the lock").add(&report);
                 }
                 Err(failure) => {
                     has_failed.store(true, Ordering::Relaxed);
-                    failures.lock().expect("no thread panics with it").push(failure);
+                    failures.lock().expect("no thread panics while it holds the lock").push(failure);
                 }
             }
         }
@@ -77,15 +77,15 @@ pub fn run_seeds(
             scope.spawn(work);
         }
     });
-    let mut failures = failures.into_inner().expect("all threads have ended");
+    let mut failures = failures.into_inner().expect("no thread panicked while it held the lock");
     failures.sort_by_key(|failure: &Failure| failure.seed);
     match failures.into_iter().next() {
         Some(failure) => Err(failure),
-        None => Ok(total.into_inner().expect("all threads have ended")),
+        None => Ok(total.into_inner().expect("no thread panicked while it held the lock")),
     }
 }
 
-/// The command that runs one seed again.
+/// The command line that reproduces the run of `seed`.
 pub fn replay_command(seed: u64, options: Options) -> String {
     let mut command = format!("cargo run -p gyre-simulation --bin simulate -- --seed {seed}");
     if let Some(nodes) = options.nodes {

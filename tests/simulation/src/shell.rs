@@ -62,7 +62,7 @@ impl SimShell<'_> {
         Some(self.distortion.read(key, record))
     }
 
-    /// Notes that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may then acknowledge them.
+    /// Records that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may then acknowledge them.
     fn note_held(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
@@ -187,7 +187,7 @@ impl Shell for SimShell<'_> {
                 message
             }
             (Message::Prepare { bytes, .. }, Some(Mutation::CoordinatorFirst)) => {
-                for part in Intent::decode(bytes).expect("what is sent can be read").parts {
+                for part in Intent::decode(bytes).expect("a sent intent is well-formed").parts {
                     part.rows.rows(part.key()).for_each(|row| self.apply(Ticket::Nobody, &row));
                 }
                 message

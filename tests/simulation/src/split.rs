@@ -57,7 +57,7 @@ pub struct SplitReport {
 /// Partitions `nodes` nodes into two halves, using `seed`.
 ///
 /// # Errors
-/// [`Failure`] if a checker finds a violation, such as a replica that lacks a row after hints are replayed.
+/// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are replayed.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, Failure> {
     let mut world = World::new(Plan::split(seed, nodes));
     let run = world.run().map_err(|what| Failure { seed, what })?;
@@ -119,7 +119,7 @@ impl Half {
 
 impl fmt::Display for SplitReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, half) in ["one half", "the other"].iter().zip(self.halves) {
+        for (name, half) in ["first half", "second half"].iter().zip(self.halves) {
             writeln!(
                 f,
                 "{name}: {} operations, {} done, {} failed in the first {} s, {} later",
@@ -133,8 +133,8 @@ impl fmt::Display for SplitReport {
         writeln!(
             f,
             "last write wins: {} of {} acknowledged writes to plain strings were discarded, on {} keys that both halves \
-             wrote; no increment of {} counters that both added to was, nor any of {} values of {} keys that both wrote \
-             with contexts",
+             wrote; no increment was lost on {} counters that both incremented, nor any of {} values on {} keys that both wrote \
+             with causal contexts",
             self.discarded, self.written, self.contended, self.counters, self.siblings.1, self.siblings.0
         )?;
         write!(f, "{}", self.run)

@@ -40,8 +40,9 @@ pub(crate) struct Env {
     pub(crate) mutation: Option<Mutation>,
     /// Keys on which a write has merged siblings since the world last checked.
     pub(crate) merged_siblings: Vec<usize>,
-    /// Whether clients use client-side caching. `outdated` holds the pending invalidations, by node.
+    /// Whether clients use client-side caching.
     pub(crate) are_keys_tracked: bool,
+    /// The pending invalidations, by node.
     pub(crate) outdated: Vec<(usize, Outdated)>,
     /// Operations that have ended and whose clients are not yet notified.
     pub(crate) finished: Vec<(Tag, Outcome)>,
@@ -78,8 +79,9 @@ pub(crate) struct Env {
     pub(crate) swept: u64,
     /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) compare_interval: Option<Micros>,
-    /// Completed anti-entropy sessions. `exchanged` counts the rows that sessions sent.
+    /// Completed anti-entropy sessions.
     pub(crate) exchanges: u64,
+    /// Rows that anti-entropy sessions sent.
     pub(crate) exchanged: u64,
     /// Whether idle workers check their links, as they do in the server.
     pub(crate) has_idle_ticks: bool,

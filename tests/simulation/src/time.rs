@@ -42,7 +42,7 @@ impl Node {
         let off_ms = hlc.at(MonoMicros(now)).wall.0.abs_diff(truth_ms(now));
         let is_right = off_ms <= ASTRAY_MS;
         if !is_right && time_check.was_right && env.mutation.is_none() {
-            env.journal.violated(format!("the time of node {} is {off_ms} ms off", self.index));
+            env.journal.violated(format!("the time of node {} is off by {off_ms} ms", self.index));
         }
         if !is_right {
             env.strays += 1;

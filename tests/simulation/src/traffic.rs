@@ -149,7 +149,7 @@ impl World {
         let now = self.env.queue.now();
         let operation = self.history.get_mut(tag);
         if operation.begun_at.is_none() || operation.end != End::Pending {
-            let what = format!("it ended again, in {outcome:?}\n{operation}");
+            let what = format!("an operation ended a second time, with {outcome:?}\n{operation}");
             return self.violated(Err(what));
         }
         if self.env.mutation == Some(Mutation::ForwardedTwice)
@@ -207,11 +207,11 @@ impl World {
         };
         let time_max = OPERATION_TIME_MAX * if operation.action.is_modify() { 2 } else { 1 };
         if ended_at - begun_at > time_max && self.resumed_at[operation.node] < begun_at {
-            return Err(format!("it took too long\n{operation}"));
+            return Err(format!("an operation exceeded its time limit\n{operation}"));
         }
         let has_failed = !matches!(operation.end, End::Done | End::Refused);
         if has_failed && self.recovered_at.is_some_and(|at| begun_at >= at) {
-            return Err(format!("it failed though the cluster had recovered\n{operation}"));
+            return Err(format!("an operation failed after the cluster had recovered\n{operation}"));
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ impl World {
         let level = if operation.action.is_read() { operation.levels.read } else { operation.levels.write };
         let level = Mutation::distort(self.env.mutation, level);
         if alive >= level.needed(replicas) {
-            return Err(format!("it was refused though its node knew {alive} live nodes\n{operation}"));
+            return Err(format!("an operation was rejected although its coordinator knew {alive} live nodes\n{operation}"));
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! data, and is retried on a quorum read if that was stale. Transactions move money between accounts and jobs
 //! between lists, while single-key commands modify the same keys.
 //!
-//! Each transaction must be atomic under any fault; `books.rs` checks the invariants.
+//! Each transaction must be atomic under any fault; `invariants.rs` checks the invariants.
 
 mod books;
 mod program;
@@ -67,14 +67,16 @@ struct Attempt {
     worker: usize,
     program: Program,
     draft: Draft,
-    /// The number of pending reads. `is_unreadable` is set if one has failed.
+    /// The number of pending reads.
     unread: usize,
+    /// Whether one of the reads has failed.
     is_unreadable: bool,
-    /// The number of retries so far. `committed_at` is when the last commit started.
+    /// The number of retries so far.
     tries: u64,
     /// Whether the attempt reads at the client's read level, because nearby data was stale.
     is_fresh: bool,
     begun_at: Micros,
+    /// When the last commit started.
     committed_at: Option<Micros>,
     held: Option<RequestId>,
     seen: Seen,
@@ -93,7 +95,7 @@ fn id_of(tag: Tag) -> u64 {
     (tag.0 & !TRANSACTION) >> 16
 }
 
-/// Runs the read-only `program` on `draft` and returns what it observes.
+/// Runs the read-only `program` on records that were already read, and returns its observations.
 fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
     let now = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
     program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
@@ -163,7 +165,8 @@ impl World {
         });
     }
 
-    /// Finds the undecided transfers of `account` that any replica shows in their other ledger. A read of this one must show them, too.
+    /// Finds the undecided transfers of `account` that some replica already has in the other account's ledger.
+    /// A read of this account's ledger must return them too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in self.transactions.books.undecided_transfers(account, now.saturating_sub(SECOND))
@@ -267,7 +270,7 @@ impl World {
         }
         let Some(attempt) = self.transactions.open.get_mut(&id).filter(|attempt| attempt.tries == tries)
         else {
-            return self.violated(Err(format!("transaction {id} ended again, in {outcome:?}")));
+            return self.violated(Err(format!("transaction {id} ended a second time, with {outcome:?}")));
         };
         if place != COMMIT {
             attempt.unread -= 1;
@@ -327,7 +330,7 @@ impl World {
                 | Failure::Overloaded,
             ) => End::Refused,
             Outcome::Failed(_) => End::InDoubt,
-            other => return self.violated(Err(format!("transaction {id} ended in {other:?}"))),
+            other => return self.violated(Err(format!("transaction {id} has the unexpected outcome {other:?}"))),
         };
         self.end_transaction(id, end);
     }
@@ -383,7 +386,7 @@ impl World {
         let is_late = self.recovered_at.is_some_and(|at| since >= at);
         if has_failed && is_late && is_isolated && attempt.tries + 1 < TRIES_MAX {
             self.violated(Err(format!(
-                "transaction {id} failed though the cluster had recovered: {program:?} {end:?}"
+                "transaction {id} failed after the cluster had recovered: {program:?} {end:?}"
             )));
         }
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
@@ -403,19 +406,20 @@ impl World {
         }
     }
 
-    /// Adds the run's parameters to the failure message `what`.
+    /// Adds the run's parameters to a failure message.
     pub(crate) fn about_transactions(&self, what: &str) -> String {
         let Plan { nodes, replication, faults, transactions, is_changing, fsync, .. } = &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
-            "at {now:.6} s: {what}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, changing {is_changing}, faults {faults:?}"
+            "at {now:.6} s: {what}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, \
+             ring changes {is_changing}, faults {faults:?}"
         )
     }
 
     /// Checks the final state of the transaction workload.
     pub(crate) fn check_transactions(&mut self) -> Result<(), String> {
         if let Some((id, attempt)) = self.transactions.open.first_key_value() {
-            return Err(format!("transaction {id} has never ended: {attempt:?}"));
+            return Err(format!("transaction {id} never ended: {attempt:?}"));
         }
         let is_isolated = self.plan.transactions.is_some_and(|terms| terms.is_isolated);
         let now = self.env.queue.now();

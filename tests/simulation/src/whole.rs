@@ -37,11 +37,11 @@ impl World {
             let names: BTreeSet<String> = found.iter().cloned().collect();
             ensure!(
                 names.len() == found.len() && certain.is_subset(&names) && names.is_subset(&possible),
-                "in database {db} live {certain:?}, and a scan found {found:?}"
+                "database {db} has the live keys {certain:?}, but a scan found {found:?}"
             );
             ensure!(
                 (certain.len()..=possible.len()).contains(&counted),
-                "in database {db} live {certain:?}, and {counted} were counted"
+                "database {db} has the live keys {certain:?}, but {counted} were counted"
             );
         }
         Ok(())
@@ -68,20 +68,20 @@ impl World {
                 core.scan(shell, now, WHOLE, db, from, PREFIX_END, keys_max, level);
             })?;
             let Outcome::Scanned { keys, next, .. } = outcome else {
-                return Err(format!("a scan ended in {outcome:?}"));
+                return Err(format!("a scan has the unexpected outcome {outcome:?}"));
             };
             found.extend(keys.iter().map(|key| text(&key.name)));
             match next {
                 None => return Ok(found),
                 Some(next) if next > from => from = next,
-                Some(next) => return Err(format!("a scan from {from} goes on from {next}")),
+                Some(next) => return Err(format!("the scan cursor did not advance: {from} is followed by {next}")),
             }
         }
     }
 
     fn count_keys(&mut self, db: u8) -> Result<usize, String> {
         let outcome = self.ask_someone(|core, shell, now| core.count(shell, now, WHOLE, &SlotSet::all()))?;
-        let Outcome::Counted(counts) = outcome else { return Err(format!("a count ended in {outcome:?}")) };
+        let Outcome::Counted(counts) = outcome else { return Err(format!("a count has the unexpected outcome {outcome:?}")) };
         Ok(counts.get(usize::from(db)).map_or(0, |count| count.keys as usize))
     }
 
@@ -92,7 +92,7 @@ impl World {
         call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now),
     ) -> Result<Outcome, String> {
         if let Some(outcome) = self.own.remove(&WHOLE.0) {
-            return Err(format!("a scan or a count ended twice, then in {outcome:?}"));
+            return Err(format!("a scan or a count ended a second time, with {outcome:?}"));
         }
         let (node, worker) = (self.env.random.index(self.plan.nodes), self.env.random.index(WORKERS));
         self.nodes[node].step(&mut self.env, worker, call);

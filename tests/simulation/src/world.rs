@@ -136,7 +136,7 @@ impl World {
             self.nodes[index].clock.jump(0, skew);
             self.nodes[index].disk.set_cold(self.plan.is_cold);
             let is_started = self.nodes[index].start(&mut self.env);
-            assert!(is_started, "an empty disk lets a node start");
+            assert!(is_started, "a node must start on an empty disk");
         }
         for client in 0..self.clients.len() {
             let delay = self.env.random.within(500 * MS..2 * SECOND);
@@ -176,7 +176,7 @@ impl World {
             self.deliver();
             self.drop_copies()?;
             if self.env.is_ring_torn {
-                return Err("two plans of the ring were decided for one epoch".into());
+                return Err("two different ring plans were decided for one epoch".into());
             }
             let violation = self.violation.take().or_else(|| self.env.journal.violation());
             if let Some(what) = violation.or_else(|| self.env.receipts.violation()) {
@@ -196,7 +196,7 @@ impl World {
         if events < EVENTS_A_SECOND_MAX * self.plan.nodes as u64 {
             return Ok(());
         }
-        Err(format!("{events} events in one second"))
+        Err(format!("livelock: {events} events in one simulated second"))
     }
 
     /// Records a violation, if `verdict` is one.
@@ -319,7 +319,7 @@ impl World {
         }
     }
 
-    /// Crashes a process. Its peers detect the crash within `notice`.
+    /// Crashes a process. Its peers detect the crash within the given time.
     pub(crate) fn stop(&mut self, node: usize, notice: Micros) {
         if self.nodes[node].process.is_none() {
             return;

@@ -68,7 +68,7 @@ fn takes_long(mutation: Mutation) -> bool {
 
 #[test]
 fn deliberate_bugs_are_caught_within_their_number_of_seeds() {
-    assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "none is left out");
+    assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "BOUNDS must list every mutation");
     catch(|mutation| !takes_long(mutation));
 }
 

@@ -12,7 +12,7 @@ const THREADS: usize = 2;
 /// Unwraps a result. On failure, prints the command that replays the seed.
 fn expect(result: Result<Report, Failure>, options: Options) -> Report {
     result.unwrap_or_else(|Failure { seed, what }| {
-        panic!("seed {seed} failed: {what}\nagain: {}", replay_command(seed, options))
+        panic!("seed {seed} failed: {what}\nto reproduce: {}", replay_command(seed, options))
     })
 }
 
@@ -37,7 +37,7 @@ fn one_seed_is_one_history() {
     assert!(twice.iter().all(|(first, second)| first == second && first.is_ok()), "{twice:?}");
     let mut all: Vec<u64> = twice.into_iter().flat_map(|(first, _)| first).collect();
     all.dedup();
-    assert_eq!(all.len(), 30, "and no two are alike");
+    assert_eq!(all.len(), 30, "different seeds must have different hashes");
 }
 
 #[test]
@@ -141,10 +141,10 @@ fn both_halves_of_fifty_nodes_serve_and_agree_when_they_meet_again() {
         let report = split(seed, 50).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.what));
         println!("{report}");
         for half in report.halves {
-            assert!(half.done > 5_000, "both halves serve: {report}");
-            assert_eq!(half.failed_later, 0, "and fail nobody once they know: {report}");
+            assert!(half.done > 5_000, "both halves must serve requests: {report}");
+            assert_eq!(half.failed_later, 0, "no operation may fail once the partition is detected: {report}");
         }
         assert!(report.contended > 50 && report.discarded > 0 && report.counters > 20, "{report}");
-        assert_eq!(report.run.before_reads.different, 0, "hints alone make all replicas agree: {report}");
+        assert_eq!(report.run.before_reads.different, 0, "hinted handoff alone must make the replicas converge: {report}");
     }
 }

@@ -38,7 +38,7 @@ impl Checkers {
             let value = count(record).unwrap_or(i64::MIN);
             ensure!(
                 (watch.acknowledged.count..=watch.asked).contains(&value),
-                "counter {key} ended as {value}; {} was acknowledged, {} asked for",
+                "counter {key} ended as {value}; {} was acknowledged, {} was requested",
                 watch.acknowledged.count,
                 watch.asked
             );

@@ -2,7 +2,7 @@
 //! (invariant 13).
 //!
 //! Each member contains the tag of the operation that adds it, so it is added only once. As for all other key
-//! kinds, quorum overlap determines what a read must observe (`held.rs`).
+//! kinds, quorum overlap determines what a read must observe (`quorum.rs`).
 //!
 //! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
 //! member or none, so the number of missing members must not exceed the number of such pops.
@@ -108,7 +108,7 @@ impl ElementWatch {
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record`. If the read is a guarantee, `holders` replicas now
+    /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders` replicas now
     /// hold its result.
     pub(crate) fn read(&mut self, operation: &Operation, record: &Record, holders: Option<usize>) -> Verdict {
         let shown = self.members(record).map_err(|what| format!("{what}\n{operation}"))?;
@@ -119,7 +119,7 @@ impl ElementWatch {
         Ok(())
     }
 
-    /// Records that an RMW was acknowledged with `answer`, and that `holders` replicas have applied it.
+    /// Records that an RMW was acknowledged with `reply`, and that `holders` replicas have applied it.
     pub(crate) fn acknowledge(&mut self, operation: &Operation, answer: &Answer, holders: usize) -> Verdict {
         let (member, is_added) = match (operation.action, answer) {
             (Action::AddMember, Answer::Integer(1)) | (Action::Push { .. }, Answer::Integer(1..)) => {
@@ -129,9 +129,9 @@ impl ElementWatch {
             (Action::RemoveMember { .. }, Answer::Integer(0)) => return Ok(()),
             (Action::Pop { .. }, Answer::Bytes(value)) => (self.popped(operation, value)?, false),
             (Action::Pop { .. }, Answer::Nil) => return self.check_seen(operation, &BTreeSet::new()),
-            _ => return Err(format!("it cannot answer {answer:?}\n{operation}")),
+            _ => return Err(format!("unexpected reply {answer:?}\n{operation}")),
         };
-        ensure!(self.asked.contains(&member), "what nobody added was removed\n{operation}");
+        ensure!(self.asked.contains(&member), "a member that was never added was removed\n{operation}");
         if operation.is_tainted {
             return Ok(());
         }
@@ -155,10 +155,10 @@ impl ElementWatch {
 
     /// Checks a pop that returned `value`, and returns the popped member.
     fn popped(&mut self, operation: &Operation, value: &[u8]) -> Result<u64, String> {
-        let member = last_word(value).ok_or_else(|| format!("it took {value:?}\n{operation}"))?;
+        let member = last_word(value).ok_or_else(|| format!("the pop returned the unknown value {value:?}\n{operation}"))?;
         self.condemned.insert(member);
         let is_back = operation.elements.as_ref().is_some_and(|floor| floor.removed.contains(&member));
-        ensure!(!is_back, "it took member #{member}, which was removed before it began\n{operation}");
+        ensure!(!is_back, "the pop returned member #{member}, which was removed before the pop started\n{operation}");
         let levels = operation.levels;
         let is_serial = operation.is_promise() && levels.read.min(levels.write) >= Consistency::Quorum;
         ensure!(!is_serial || self.given.insert(member), "member #{member} was popped twice\n{operation}");
@@ -170,7 +170,7 @@ impl ElementWatch {
         self.check(&self.members(record)?, &self.acknowledged)
     }
 
-    /// Handles data loss on a replica. `records` is now the state of each replica, and `anywhere` that of
+    /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
     /// every node.
     pub(crate) fn rows_lost(
         &mut self,
@@ -192,7 +192,7 @@ impl ElementWatch {
             // The tombstone of a removed member is eventually purged.
             let is_there = |member: &u64| anywhere.iter().any(|record| knows(record, *member, places));
             self.check_lost(floor, is_there).map_err(|what| {
-                format!("one node has lost rows, and with them what two had acknowledged: {what}")
+                format!("data loss on one node lost writes that two nodes had acknowledged: {what}")
             })?;
         }
         self.acknowledged.retain(anywhere, 1, places);
@@ -209,14 +209,14 @@ impl ElementWatch {
         {
             let member = last_word(element.name()).or_else(|| last_word(element.value()));
             let Some(member) = member.filter(|member| self.asked.contains(member)) else {
-                return Err(format!("a member that nobody added: {element:?}"));
+                return Err(format!("found a member that was never added: {element:?}"));
             };
-            ensure!(members.insert(member), "member #{member} is there twice");
+            ensure!(members.insert(member), "member #{member} occurs twice");
         }
         Ok(members)
     }
 
-    /// Checks that `shown` is a valid result, given the operation's lower bound.
+    /// Checks that `visible` is a valid result, given the operation's lower bound.
     fn check_seen(&self, operation: &Operation, shown: &BTreeSet<u64>) -> Verdict {
         let floor = operation.elements.as_deref();
         floor.map_or(Ok(()), |floor| self.check(shown, floor)).map_err(|what| format!("{what}\n{operation}"))
@@ -225,7 +225,7 @@ impl ElementWatch {
     fn check(&self, shown: &BTreeSet<u64>, floor: &ElementFloor) -> Verdict {
         self.check_lost(floor, |member| shown.contains(member))?;
         let back = floor.removed.iter().find(|member| shown.contains(member));
-        ensure!(back.is_none(), "member #{back:?} has come back: {shown:?}");
+        ensure!(back.is_none(), "member #{back:?} was resurrected: {shown:?}");
         Ok(())
     }
 
@@ -236,7 +236,7 @@ impl ElementWatch {
         let in_doubt = self.unanswered.len();
         ensure!(
             lost.len() <= in_doubt,
-            "members {lost:?} are lost: nobody has removed them, and {in_doubt} pops have no answer"
+            "members {lost:?} are lost: no client removed them, and only {in_doubt} pops are in doubt"
         );
         Ok(())
     }

@@ -63,7 +63,7 @@ impl Held {
         self.by_holders.len()
     }
 
-    /// Records that `holders` replicas hold `floor`.
+    /// Records that `holders` replicas hold `lower_bound`.
     pub(crate) fn raise(&mut self, holders: usize, floor: Floor) {
         self.by_holders.iter_mut().take(holders).for_each(|held| held.raise(floor));
     }
@@ -92,7 +92,7 @@ impl Held {
     }
 }
 
-/// The minimum merged state over all subsets of `asked` replicas.
+/// The minimum merged state over all subsets of `subset_size` replicas.
 fn least_seen(records: &[Record], asked: usize) -> Floor {
     let mut least: Option<Floor> = None;
     for subset in 0u32..1 << records.len() {

@@ -82,7 +82,7 @@ impl Journal {
         }
     }
 
-    /// Records that operation `word` ended at `now` with an unknown outcome.
+    /// Records that an operation ended at `now` with an unknown outcome.
     pub(crate) fn doubted(&mut self, word: u64, now: Micros) {
         self.in_doubt.insert(word, now);
     }
@@ -101,7 +101,7 @@ impl Journal {
         let before = std::mem::replace(known, version.max(*known));
         if version <= before {
             let what = format!(
-                "node {node} stamped {version:?} for key {key} though it had stamped or shown {before:?} before"
+                "node {node} assigned {version:?} to key {key} after it had assigned or returned {before:?}"
             );
             self.violated(what);
         }
@@ -117,11 +117,11 @@ impl Journal {
         }
         let name = || String::from_utf8_lossy(row.key.key);
         if row.version.node != node_id(node).0 {
-            return self.violated(format!("node {node} made up a row of {}: {row:?}", name()));
+            return self.violated(format!("node {node} created a row of {} with another node's version: {row:?}", name()));
         }
         let bound_ms = latest_wall_ms + CLOCK_DRIFT_MS_MAX + CLOCK_MARK_LEAD_MS;
         if self.are_times_right && row.version.hlc.millis() > bound_ms {
-            return self.violated(format!("node {node} stamped {row:?}, but its clock allows {bound_ms}"));
+            return self.violated(format!("node {node} created {row:?}, but its clock allows at most {bound_ms} ms"));
         }
         if !self.reserved.remove(&(key, row.version)) {
             self.stamp(node, key, row.version);
@@ -131,7 +131,7 @@ impl Journal {
         rows.rows.insert(place, fact(row));
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
             for PatchedElement { place, version, content } in
-                Patch::read(patch, row.version).expect("a row that is sent can be read")
+                Patch::read(patch, row.version).expect("a sent patch is well-formed")
             {
                 let (cell, body) = (Cell::Element { place }, content.map_or(Body::Tombstone, Body::Value));
                 rows.rows.insert((cell, version), fact(&Row { cell, version, body, ..*row }));
@@ -144,12 +144,12 @@ impl Journal {
             let is_done_now = known.is_none() && !rows.dots.contains_key(&word);
             let is_late = self.in_doubt.get(&word).is_some_and(|ended_at| ended_at + BEGUN_LATE < now);
             if is_done_now && is_late && self.are_times_right {
-                self.violated(format!("node {node} did #{word} long after its client had given up: {row:?}"));
+                self.violated(format!("node {node} executed #{word} long after its client timed out: {row:?}"));
             }
         }
         let rows = &mut self.keys[key];
         if let Body::Siblings { set, .. } = row.body {
-            let set = SiblingSet::decode(set).expect("a row that is sent can be decoded");
+            let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             for sibling in set.siblings() {
                 if let Some(word) = last_word(sibling.value) {
                     rows.dots.entry(word).or_insert(sibling.dot);
@@ -202,7 +202,7 @@ impl Journal {
         };
         if fact.is_none_or(|fact| fact.content != content(row) && !is_swept(fact)) {
             self.violated(format!(
-                "a row that nobody wrote: {row:?} of {}",
+                "found a row that no operation wrote: {row:?} of {}",
                 String::from_utf8_lossy(row.key.key)
             ));
         }
@@ -212,13 +212,13 @@ impl Journal {
     /// Checks that each sibling in a row has the value that was written, unless it has expired and was swept.
     fn check_siblings(&mut self, key: usize, row: &Row<'_>) {
         let Body::Siblings { set, .. } = row.body else { return };
-        let set = SiblingSet::decode(set).expect("a row that is sent can be decoded");
+        let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
         let values = &self.keys[key].siblings;
         let is_known = |sibling: &Sibling<'_>| {
             values.get(&sibling.dot).is_some_and(|hash| sibling.is_swept || *hash == hash_of(sibling.value))
         };
         if !set.siblings().iter().all(is_known) {
-            self.violated(format!("siblings that nobody wrote: {set:?} of {row:?}"));
+            self.violated(format!("found siblings that no operation wrote: {set:?} of {row:?}"));
         }
     }
 
@@ -256,7 +256,7 @@ impl Journal {
         self.are_times_right = false;
     }
 
-    /// The version of the row that operation `word` wrote, if it wrote a value.
+    /// The version of the row that an operation wrote, if it wrote a value.
     pub(crate) fn version_of(&self, key: usize, word: u64) -> Option<Version> {
         self.keys[key].by_word.get(&word).copied()
     }
@@ -266,8 +266,8 @@ impl Journal {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether the register row of `version`, or a later row, is a deletion at or below the GC watermark
-    /// `horizon`, or is a sibling row that may have been deleted.
+    /// Whether the register row of `version`, or a later row, is a deletion at or below the given GC
+    /// watermark, or is a sibling row that may have been deleted.
     pub(crate) fn is_dead(&self, key: usize, version: Version, horizon: Hlc) -> bool {
         let is_over = |fact: &Fact| {
             fact.is_tombstone || fact.is_sibling || fact.expiry_ms.is_some_and(|at| at <= horizon.millis())
@@ -309,7 +309,7 @@ fn content(row: &Row<'_>) -> u64 {
         Body::Value(value) | Body::Formed(_, value) => mix(expiry ^ 2) ^ hash_of(value),
         // Hash everything except the values, which may be swept individually.
         Body::Siblings { base, set } => {
-            let set = SiblingSet::decode(set).expect("a row that is sent can be decoded");
+            let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             let seen = set.seen().iter().map(|dot| (dot, 0));
             let held = set.siblings().iter().map(|s| (s.dot, 1 + s.expiry.map_or(0, |at| at.0 + 1)));
             seen.chain(held).fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, about)| {

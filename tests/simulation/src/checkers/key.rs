@@ -114,15 +114,15 @@ impl KeyWatch {
             );
         }
         let expired = record.siblings(wall).into_iter().find(|s| s.expiry.is_some_and(|at| at <= wall));
-        ensure!(expired.is_none(), "a sibling that expired was read at {wall:?}: {expired:?}\n{operation}");
+        ensure!(expired.is_none(), "an expired sibling was read at {wall:?}: {expired:?}\n{operation}");
         let swept_early = record.register().filter(|r| r.is_swept() && r.expiry.is_some_and(|at| at > wall));
         ensure!(
             swept_early.is_none() || !clocks_are_close,
-            "at {wall:?} it was swept already: {swept_early:?}\n{operation}"
+            "a value was swept before its expiry, at {wall:?}: {swept_early:?}\n{operation}"
         );
         let mut seen = Floor { version: record.base(), count: 0 };
         if self.kind == Kind::Counter {
-            let value = count(record).ok_or_else(|| format!("a counter is {record:?}\n{operation}"))?;
+            let value = count(record).ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
             self.check_count(value, floor.count, operation)?;
             operation.count = Some(value);
             seen.count = value;
@@ -172,7 +172,7 @@ impl KeyWatch {
         );
         ensure!(
             value <= self.asked,
-            "a counter was {value}, but only {} was ever asked for\n{operation}",
+            "a counter was {value}, but only {} was ever requested\n{operation}",
             self.asked
         );
         Ok(())
@@ -180,7 +180,7 @@ impl KeyWatch {
 
     pub(super) fn written(&mut self, operation: &mut Operation, env: &Env) -> Verdict {
         let Some(version) = operation.version else {
-            return Err(format!("a write was acknowledged that was never sent\n{operation}"));
+            return Err(format!("a write was acknowledged but never sent\n{operation}"));
         };
         let expiry_ms = env.journal.expiry_ms(operation.key, version);
         ensure!(
@@ -190,7 +190,7 @@ impl KeyWatch {
         );
         ensure!(
             version > operation.replaces || !operation.is_promise(),
-            "it was stamped {version:?}, and does not replace {:?}, which was acknowledged before it began\n{operation}",
+            "the write's version {version:?} does not supersede {:?}, which was acknowledged before it began\n{operation}",
             operation.replaces
         );
         self.acknowledge(operation, version);
@@ -248,7 +248,7 @@ impl KeyWatch {
             }
             (Action::Append | Action::Acquire, ModifyReply::Integer(_) | ModifyReply::Done) => {
                 let version = env.journal.version_of(operation.key, operation.tag.0);
-                ensure!(version.is_some(), "it was acknowledged, but no row was written\n{operation}");
+                ensure!(version.is_some(), "the operation was acknowledged, but no row was written\n{operation}");
                 operation.version = version;
                 self.acknowledge(operation, version.unwrap_or_default());
             }

@@ -129,7 +129,7 @@ impl LinearWatch {
                 let before =
                     self.calls.range(..tag).rev().take(SHOWN).map(|(tag, call)| format!("  #{tag} {call:?}"));
                 return Err(format!(
-                    "#{tag} could not end so after what was done before: {call:?}\nthe key may have held {:?}, after\n{}",
+                    "#{tag} is not linearizable: {call:?}\npossible values of the key: {:?}; preceding calls:\n{}",
                     states.iter().take(5).map(|state| &state.value).collect::<Vec<_>>(),
                     before.collect::<Vec<String>>().join("\n")
                 ));

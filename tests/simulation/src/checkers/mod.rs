@@ -172,7 +172,7 @@ impl Checkers {
         (0..keys.len()).filter(is_there).map(known).collect()
     }
 
-    /// Records that an acknowledged flush has deleted the versions that were `known` when it started.
+    /// Records that an acknowledged flush has deleted the versions that were known when it started.
     pub(crate) fn flushed(&mut self, known: Vec<(usize, Version)>) {
         for (key, version) in known {
             let flushed = &mut self.keys[key].flushed;
@@ -273,23 +273,23 @@ impl Checkers {
                 self.overtaken += u64::from(is_overtaken);
                 ensure!(
                     !is_overtaken || !env.are_times_right(),
-                    "it was stamped {version:?}, but a write that ended long before has a greater one\n{operation}"
+                    "the write has version {version:?}, but a much earlier write has a greater one\n{operation}"
                 );
             }
             Outcome::Modified(reply) => key.modified(operation, reply, env)?,
             // Expected if a clock was wrong, and just after a restart.
             Outcome::Refused(ModifyError::ContextAhead) => {}
             Outcome::Refused(_) => {
-                ensure!(key.kind == Kind::Mixed, "a {:?} key refused {operation}", key.kind);
+                ensure!(key.kind == Kind::Mixed, "a {:?} key rejected {operation}", key.kind);
             }
-            other => return Err(format!("{operation} ended in {other:?}")),
+            other => return Err(format!("{operation} has the unexpected outcome {other:?}")),
         }
         key.ended(operation);
         let is_serial = self.is_serial || key.is_strict && operation.is_promise();
         if is_serial { key.serial(operation, outcome) } else { Ok(()) }
     }
 
-    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and `anywhere`
+    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and `node_records`
     /// that of every node.
     ///
     /// A write that two nodes acknowledged must survive on some node. After a disk loss, this always applies
@@ -330,7 +330,7 @@ impl Checkers {
         let is_gone = env.journal.is_dead(key, promised, env.hidden(watch.slot));
         ensure!(
             promised <= left.version || left.version == Version::ZERO && is_gone,
-            "one node has lost rows ({loss:?}), and with them key {key} lost {promised:?}, which two had acknowledged"
+            "after data loss on one node ({loss:?}), key {key} lacks {promised:?}, which two nodes had acknowledged"
         );
         watch.durable = watch.durable.min(left.version);
         let mut versions: Vec<Version> = anywhere.iter().map(|record| record.base()).collect();

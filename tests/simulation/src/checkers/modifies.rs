@@ -29,7 +29,7 @@ impl LogWatch {
         words.dedup();
         ensure!(
             words.len() == count,
-            "a word was appended twice: {}\n{operation}",
+            "a marker was appended twice: {}\n{operation}",
             String::from_utf8_lossy(value)
         );
         Ok(())
@@ -53,7 +53,7 @@ impl LogWatch {
         };
         let begun_at = operation.begun_at.unwrap_or_default();
         for (word, _) in self.appended.iter().filter(|(_, ended_at)| **ended_at < begun_at) {
-            ensure!(there.contains(word), "word {word} was acknowledged and is gone\n{operation}");
+            ensure!(there.contains(word), "the acknowledged APPEND #{word} is missing\n{operation}");
         }
         Ok(())
     }
@@ -92,9 +92,9 @@ pub(crate) struct LockWatch {
 impl LockWatch {
     /// Checks a SET NX that was acknowledged while RMWs are serial: no other client may hold the lock.
     pub(crate) fn acquired(&mut self, operation: &Operation) -> Verdict {
-        debug_assert_eq!(operation.end, End::Done, "only a SET NX that was done acquires");
+        debug_assert_eq!(operation.end, End::Done, "only a successful SET NX acquires the lock");
         if let Some(holder) = self.holder {
-            return Err(format!("the lock was given away while #{} had it\n{operation}", holder.0));
+            return Err(format!("the lock was granted while #{} held it\n{operation}", holder.0));
         }
         self.holder = Some(operation.tag);
         Ok(())

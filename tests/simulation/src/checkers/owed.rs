@@ -112,7 +112,7 @@ impl Owed {
                     ring.is_replica(node, KeyRef::new(db, &name).slot())
                         || has_own_cell(&record, |other| is_same_process(actor.current(), other))
                         || is_unhinted,
-                    "{} still keeps {record:?} of {} for others, who have it",
+                    "{} still stores {record:?} of {} as a fallback, although its hints were delivered",
                     node,
                     String::from_utf8_lossy(&name)
                 );
@@ -154,7 +154,7 @@ fn check_all(key: usize, versions: &[Version], newest: Version, replicas: &[usiz
     for (version, node) in versions.iter().zip(replicas) {
         ensure!(
             *version == newest,
-            "hints have not brought {newest:?} of key {key} to node {node}, which has {version:?}"
+            "hinted handoff has not delivered {newest:?} of key {key} to node {node}, which has {version:?}"
         );
     }
     Ok(())

@@ -17,7 +17,7 @@ use crate::queue::Micros;
 /// The hash of a key, and the version of one of its rows.
 pub(crate) type RowId = (u64, Version);
 
-/// The rows that a receipt is about.
+/// The rows that a receipt covers.
 #[derive(Debug)]
 enum Write {
     /// Any one row of the key that was first stored in this period. The checker does not learn the version of a read-modify-write's row.
@@ -31,11 +31,11 @@ struct Claim {
     tag: Tag,
     receipt: Receipt,
     write: Write,
-    /// What a mutation adds to the count.
+    /// The amount that a planted bug adds to the count.
     surplus: usize,
 }
 
-/// See the [module](self).
+/// Tracks which nodes have stored each row, and checks receipts against that.
 #[derive(Default)]
 pub(crate) struct ReceiptWatch {
     /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count wrong.
@@ -43,23 +43,23 @@ pub(crate) struct ReceiptWatch {
     /// By key hash, the versions in the order in which they were first stored.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
     writes: BTreeMap<u64, Write>,
-    /// By node and worker of their ledger.
+    /// The receipts whose count can still rise, by the node and worker that collect their acknowledgments.
     pending: BTreeMap<(NodeId, usize), Vec<Claim>>,
     violation: Option<String>,
 }
 
 impl ReceiptWatch {
-    /// A client starts the write or read-modify-write `tag`.
+    /// Records that a client starts the write or read-modify-write `tag`.
     pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, begun_at: Micros) {
         self.writes.insert(tag.0, Write::AnyRow { key_hash, period: begun_at..=Micros::MAX });
     }
 
-    /// A client commits a transaction that writes `rows`.
+    /// Records that a client commits a transaction that writes `rows`.
     pub(crate) fn begin_transaction(&mut self, tag: Tag, rows: Vec<RowId>) {
         self.writes.insert(tag.0, Write::Rows(rows));
     }
 
-    /// `node` has committed `rows`.
+    /// Records that `node` has committed `rows`.
     pub(crate) fn stored(&mut self, node: usize, rows: impl IntoIterator<Item = RowId>, now: Micros) {
         for row @ (key_hash, version) in rows {
             let holders = self.holders.entry(row).or_default();
@@ -72,7 +72,7 @@ impl ReceiptWatch {
         }
     }
 
-    /// Operation `tag` has ended.
+    /// Checks the receipt of operation `tag`, which has ended.
     pub(crate) fn end(
         &mut self,
         tag: Tag,
@@ -103,7 +103,7 @@ impl ReceiptWatch {
         self.check(Claim { tag, receipt, write, surplus });
     }
 
-    /// `core`, the coordinator of `worker` at `node`, has handled an input.
+    /// Rechecks the pending receipts of `worker` at `node`, after its coordinator `core` has handled an input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
         for claim in self.pending.remove(&(node, worker)).unwrap_or_default() {
             self.check(Claim { receipt: core.refresh(claim.receipt), surplus: 0, ..claim });

@@ -9,7 +9,7 @@
 //!   whose context covers it.
 //! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
 //!   directly or transitively. Nor does it return two values of which one superseded the other.
-//! - As for all other key kinds, quorum overlap determines what a read must observe (`held.rs`). A write that
+//! - As for all other key kinds, quorum overlap determines what a read must observe (`quorum.rs`). A write that
 //!   it must observe but does not return is superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ impl SiblingWatch {
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record` at time `wall`. If the read is a guarantee, `holders`
+    /// Checks that a completed read may return `record` at time `wall`. If later operations may rely on the read, `holders`
     /// replicas now hold its result.
     pub(crate) fn read(
         &mut self,
@@ -155,7 +155,7 @@ impl SiblingWatch {
         self.check(&shown, &floor)
     }
 
-    /// Handles data loss on a replica. `records` is now the state of each replica, and `anywhere` that of
+    /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
     /// every node.
     pub(crate) fn rows_lost(
         &mut self,
@@ -181,7 +181,7 @@ impl SiblingWatch {
         };
         ensure!(
             lost.is_none(),
-            "one node has lost rows, and with them write #{lost:?}, which two had acknowledged"
+            "data loss on one node lost write #{lost:?}, which two nodes had acknowledged"
         );
         let is_twice =
             |tag: &u64| anywhere.iter().filter(|record| self.knows(record, *tag, dots)).count() >= 2;
@@ -211,8 +211,8 @@ impl SiblingWatch {
         for sibling in record.siblings(wall) {
             let word = if let View::Bytes(value) = sibling.value { last_word(value) } else { None };
             let write = word.filter(|word| self.asked.contains_key(word));
-            let write = write.ok_or_else(|| format!("a value that nobody wrote: {sibling:?}"))?;
-            ensure!(shown.insert(write), "write #{write} is shown twice");
+            let write = write.ok_or_else(|| format!("found a value that no operation wrote: {sibling:?}"))?;
+            ensure!(shown.insert(write), "write #{write} was returned twice");
         }
         Ok(shown)
     }
@@ -227,17 +227,17 @@ impl SiblingWatch {
             // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
             ensure!(
                 self.replaced.contains(write) || self.expires(write) || self.is_merged,
-                "write #{write} is lost: nobody has replaced it, and shown are {shown:?}"
+                "write #{write} is lost: no write superseded it, and the read returned {shown:?}"
             );
         }
         for write in floor.known.iter().chain(shown) {
             let past = self.past.get(write);
             if let Some(replaced) = past.and_then(|past| past.iter().find(|older| shown.contains(older))) {
-                return Err(format!("write #{replaced} is shown, which #{write} has replaced: {shown:?}"));
+                return Err(format!("write #{replaced} was returned although #{write} superseded it: {shown:?}"));
             }
         }
         if let Some(back) = floor.gone.iter().find(|write| shown.contains(write)) {
-            return Err(format!("write #{back} has come back: {shown:?}"));
+            return Err(format!("write #{back} was resurrected: {shown:?}"));
         }
         Ok(())
     }

@@ -93,8 +93,8 @@ impl Books {
         self.entries.insert(id, Entry { program, begun_at: now, ended: None, shown_at: None });
     }
 
-    /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the observations
-    /// in `seen`.
+    /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the given
+    /// observations.
     pub(super) fn end(
         &mut self,
         id: u64,
@@ -106,7 +106,7 @@ impl Books {
         let Some(entry) = self.entries.get_mut(&id) else { return Ok(()) };
         entry.ended = Some((now, end));
         let program = entry.program;
-        ensure!(end != End::Refused || entry.shown_at.is_none(), "it was shown, and is reported as not done");
+        ensure!(end != End::Refused || entry.shown_at.is_none(), "a read returned the transaction, but it was reported as rejected");
         let End::Done(version) = end else { return Ok(()) };
         if let (Program::Write { mark }, Some(version)) = (program, version) {
             self.marks[mark].written.push(version);
@@ -139,7 +139,7 @@ impl Books {
             let is_shown = shown.contains(id);
             ensure!(
                 entry.must_be_seen(since).is_none_or(|must| must == is_shown),
-                "transfer {id} is shown in ledger {account}: {is_shown}, {entry:?}"
+                "transfer {id} has the wrong visibility ({is_shown}) in ledger {account}: {entry:?}"
             );
             if is_shown {
                 entry.shown_at.get_or_insert(now);
@@ -171,7 +171,7 @@ impl Books {
             (least..=most).contains(&(number as usize)),
             "the sequence is {number} after {least} to {most} increments"
         );
-        // A read may show an INCR that has no reply, which a later command need not see: `docs/consistency.md`.
+        // A read may return an in-doubt INCR that a later command does not observe (`docs/consistency.md`).
         let is_unanswered = |entry: &Entry| {
             entry.program == Program::Increment && matches!(entry.ended, Some((_, End::InDoubt)))
         };
@@ -183,7 +183,7 @@ impl Books {
         ensure!(number >= before + i64::from(is_drawn), "the sequence is {number} after {before}");
         let is_repeated =
             is_drawn && self.numbers.iter().any(|&(_, other, is_drawn)| is_drawn && other == number);
-        ensure!(!is_repeated, "number {number} was drawn twice");
+        ensure!(!is_repeated, "sequence number {number} was issued twice");
         self.numbers.push((now, number, is_drawn));
         Ok(())
     }
@@ -212,11 +212,11 @@ impl Books {
                     let (must, is_there) = (entry.must_be_seen(since), [has(from, id), has(to, id)]);
                     ensure!(
                         is_there[0] == is_there[1],
-                        "transfer {id} was seen in part: {is_there:?} {entry:?}"
+                        "transfer {id} is partially visible: {is_there:?} {entry:?}"
                     );
                     ensure!(
                         must.is_none_or(|must| must == is_there[0]),
-                        "transfer {id}: {is_there:?} {entry:?}"
+                        "transfer {id} has the wrong visibility: {is_there:?} {entry:?}"
                     );
                     for (account, delta) in [(from, -amount), (to, amount)] {
                         let delta = if is_there[0] { delta } else { 0 };
@@ -234,10 +234,10 @@ impl Books {
         }
         for (account, ((balance, ledger), (least, most))) in seen.accounts.iter().zip(balances).enumerate() {
             let repeated = repeated(ledger.iter().copied());
-            ensure!(repeated.is_empty(), "{repeated:?} stand twice in ledger {account}");
+            ensure!(repeated.is_empty(), "transfers {repeated:?} occur twice in ledger {account}");
             ensure!(
                 (least..=most).contains(balance),
-                "account {account} was seen with {balance}, and its ledger and deposits make {least} to {most}"
+                "account {account} has the balance {balance}, but its ledger and deposits sum to {least} to {most}"
             );
         }
         Ok(())
@@ -245,12 +245,12 @@ impl Books {
 
     fn judge_jobs(&self, seen: &Seen, since: Micros) -> Verdict {
         let repeated = repeated(seen.lists.iter().flatten().copied());
-        ensure!(repeated.is_empty(), "{repeated:?} were seen twice: {:?}", seen.lists);
+        ensure!(repeated.is_empty(), "jobs {repeated:?} occur twice: {:?}", seen.lists);
         let all: BTreeSet<u64> = seen.lists.iter().flatten().copied().collect();
         for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::Push) {
             let must = entry.must_be_seen(since);
             let is_wrong = must.is_some_and(|must| must != all.contains(id));
-            ensure!(!is_wrong, "job {id}: {entry:?}, and it was seen: {}", all.contains(id));
+            ensure!(!is_wrong, "job {id} has the wrong visibility ({}): {entry:?}", all.contains(id));
         }
         Ok(())
     }
@@ -264,11 +264,11 @@ impl Books {
                 let sets = [from, to].into_iter().filter(|account| super::program::is_set(*account));
                 let is_there: BTreeSet<bool> =
                     sets.map(|account| seen.accounts[account].1.contains(id)).collect();
-                ensure!(is_there.len() < 2, "transfer {id} was applied in part: {entry:?}");
+                ensure!(is_there.len() < 2, "transfer {id} was partially applied: {entry:?}");
                 let is_refused = matches!(entry.ended, Some((_, End::Refused)));
                 ensure!(
                     !is_refused || !is_there.contains(&true),
-                    "transfer {id} was refused, and applied: {entry:?}"
+                    "transfer {id} was rejected but applied: {entry:?}"
                 );
             }
             if !matches!(entry.ended, Some((_, End::Done(_)))) {
@@ -298,7 +298,7 @@ impl Books {
             for version in all {
                 let overlooks = |(read, after): &&(Version, Version)| read < version && version < after;
                 let overlooked = changes.iter().find(overlooks);
-                ensure!(overlooked.is_none(), "{version:?} of mark {mark} was overlooked by {overlooked:?}");
+                ensure!(overlooked.is_none(), "lost update: {version:?} of mark {mark} is within {overlooked:?}");
             }
         }
         Ok(())

@@ -145,7 +145,7 @@ impl Program {
         }
     }
 
-    /// Runs the program as transaction `id` on the records in `draft`.
+    /// Runs the program as transaction `id` on the records that were read for it.
     pub(super) fn run(self, id: u64, draft: &mut Draft, around: &Around<'_>) -> Seen {
         let mut seen = Seen::default();
         match self {
@@ -218,7 +218,7 @@ fn command(
     }
 }
 
-/// The operation tags in the strings of `answer`.
+/// The operation tags in the strings of an array or set reply.
 fn array(answer: Option<Answer>) -> Vec<u64> {
     let (Some(Answer::Array(members)) | Some(Answer::Set(members))) = answer else { return Vec::new() };
     let name = |member| if let Answer::Bytes(bytes) = member { words(&bytes).first().copied() } else { None };
@@ -230,7 +230,7 @@ fn balance(draft: &Draft, account: usize, around: &Around<'_>) -> i64 {
         .get(KeyRef::new(0, &name(account)))
         .and_then(|record| record.view(around.now))
         .and_then(View::text);
-    text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account is a number"))
+    text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account balance is a number"))
 }
 
 /// Even accounts are changed by GET and SET, others by INCRBY.
