@@ -28,7 +28,7 @@ pub fn help(args: Args<'_>) -> Reply {
 
 fn help_of(container: &Command) -> Reply {
     let mut lines = vec![format!(
-        "{} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        "{} <subcommand> [argument ...], where <subcommand> is one of:",
         container.name.to_ascii_uppercase()
     )];
     let others = container.subcommands().iter().filter(|command| command.short_name() != "help");
@@ -39,7 +39,7 @@ fn help_of(container: &Command) -> Reply {
         lines.push(format!("    {}", command.summary));
     }
     lines.push("HELP".to_owned());
-    lines.push("    Print this help.".to_owned());
+    lines.push(format!("    {}", super::HELP.summary));
     Reply::Array(lines.into_iter().map(Reply::simple).collect())
 }
 
@@ -135,22 +135,22 @@ mod tests {
 
     /// The value of `key` in a map.
     fn field<'r>(reply: &'r Reply, key: &str) -> &'r Reply {
-        let Reply::Map(pairs) = reply else { panic!("{reply:?} is no map") };
-        &pairs.iter().find(|(name, _)| *name == Reply::text(key)).unwrap_or_else(|| panic!("has {key}")).1
+        let Reply::Map(pairs) = reply else { panic!("{reply:?} is not a map") };
+        &pairs.iter().find(|(name, _)| *name == Reply::text(key)).unwrap_or_else(|| panic!("no field {key}")).1
     }
 
     #[test]
     fn every_row_is_in_the_notation_and_fits_its_arity() {
         for command in all() {
             let tree =
-                syntax::parse(command.arguments).unwrap_or_else(|| panic!("{} is readable", command.name));
+                syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax of {}", command.name));
             let names = command.name.split('|').count();
             let required: usize = tree.iter().filter(|argument| !argument.optional).map(least).sum();
             if command.subcommands().is_empty() && command.name != "debug" {
                 assert!(command.accepts(names + required), "{}: {}", command.name, command.arguments);
             }
             if command.arity > 0 {
-                assert!(tree.iter().all(|a| !a.optional && !a.multiple), "{} takes no options", command.name);
+                assert!(tree.iter().all(|a| !a.optional && !a.multiple), "{} has a fixed arity but optional arguments", command.name);
             }
         }
     }
@@ -170,11 +170,11 @@ mod tests {
     fn docs_of_set_have_what_redis_cli_makes_hints_of() {
         let names: OwnedArgs = ["SET", "nosuch", "config|get"].into_iter().collect();
         let reply = docs(names.args());
-        let Reply::Map(entries) = &reply else { panic!("a map") };
-        assert_eq!(entries.len(), 2, "unknown names are left out");
+        let Reply::Map(entries) = &reply else { panic!("expected a map") };
+        assert_eq!(entries.len(), 2, "unknown names are omitted");
         let set = field(&reply, "set");
         assert_eq!(field(set, "group"), &Reply::text("string"));
-        let Reply::Array(arguments) = field(set, "arguments") else { panic!("an array") };
+        let Reply::Array(arguments) = field(set, "arguments") else { panic!("expected an array") };
         assert_eq!(field(&arguments[0], "key_spec_index"), &Reply::Integer(0));
         assert_eq!(field(&arguments[3], "token"), &Reply::text("GET"));
         assert_eq!(field(&arguments[3], "flags"), &Reply::Array(vec![Reply::simple("optional")]));
@@ -182,18 +182,18 @@ mod tests {
 
     #[test]
     fn docs_without_names_cover_every_command() {
-        let Reply::Map(entries) = docs(OwnedArgs::default().args()) else { panic!("a map") };
+        let Reply::Map(entries) = docs(OwnedArgs::default().args()) else { panic!("expected a map") };
         assert_eq!(entries.len(), top_level().count());
     }
 
     #[test]
     fn help_lists_each_subcommand_with_its_arguments() {
         let Reply::Array(lines) = help(["config", "help"].into_iter().collect::<OwnedArgs>().args()) else {
-            panic!("an array")
+            panic!("expected an array")
         };
         assert_eq!(
             lines[0],
-            Reply::simple("CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")
+            Reply::simple("CONFIG <subcommand> [argument ...], where <subcommand> is one of:")
         );
         assert!(lines.contains(&Reply::simple("SET parameter value [parameter value ...]")));
         assert_eq!(lines.len(), 1 + 2 * 5);

@@ -1,4 +1,4 @@
-//! What a command is, who may run it, and what it does to its keys, in the words of Redis.
+//! Command flags, ACL categories and key flags, under the names that Redis uses.
 
 /// Some of the words there are for one of these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,11 +11,11 @@ pub struct Words {
 
 impl Words {
     /// Those that `text` has, separated by spaces. A row with an unknown word does not compile.
-    #[expect(clippy::indexing_slicing, reason = "it runs while the table is compiled")]
+    #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
     const fn of(text: &str, known: &'static [&'static str]) -> Words {
         let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
         while !rest.is_empty() {
-            assert!(index < known.len(), "a word is unknown");
+            assert!(index < known.len(), "unknown flag name");
             match rest.split_at_checked(known[index].len()) {
                 Some((word, after @ ([] | [b' ', ..])))
                     if word.eq_ignore_ascii_case(known[index].as_bytes()) =>

@@ -204,22 +204,22 @@ mod tests {
             "list" => list(args.from(2)),
             "getkeys" => get_keys(args.from(2), false),
             "getkeysandflags" => get_keys(args.from(2), true),
-            other => panic!("{other} is not answered here"),
+            other => panic!("{other} is not a subcommand of this module"),
         }
     }
 
     fn texts(reply: &Reply) -> Vec<String> {
-        let (Reply::Array(items) | Reply::Set(items)) = reply else { panic!("{reply:?} is no list") };
+        let (Reply::Array(items) | Reply::Set(items)) = reply else { panic!("{reply:?} is not an array or set") };
         let text = |item: &Reply| match item {
             Reply::Bulk(bytes) => String::from_utf8(bytes.clone()).unwrap(),
-            other => panic!("{other:?} is no text"),
+            other => panic!("{other:?} is not a bulk string"),
         };
         items.iter().map(text).collect()
     }
 
     #[test]
     fn command_and_its_count_cover_the_table() {
-        let Reply::Array(rows) = ask(&["COMMAND"]) else { panic!("an array") };
+        let Reply::Array(rows) = ask(&["COMMAND"]) else { panic!("expected an array") };
         assert_eq!(ask(&["COMMAND", "COUNT"]), Reply::count(rows.len()));
         assert_eq!(rows.len(), top_level().count());
     }
@@ -227,14 +227,14 @@ mod tests {
     #[test]
     fn info_has_the_ten_fields_of_redis() {
         let Reply::Array(rows) = ask(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
-            panic!("an array")
+            panic!("expected an array")
         };
         assert_eq!(rows[1], Reply::Null);
-        let Reply::Array(get) = &rows[0] else { panic!("an array") };
+        let Reply::Array(get) = &rows[0] else { panic!("expected an array") };
         assert_eq!(get.len(), 10);
         assert_eq!(&get[..2], [Reply::text("get"), Reply::Integer(2)]);
         assert_eq!(get[2], Reply::Set(vec![Reply::simple("readonly"), Reply::simple("fast")]));
-        let Reply::Array(bitop) = &rows[2] else { panic!("an array") };
+        let Reply::Array(bitop) = &rows[2] else { panic!("expected an array") };
         assert_eq!(&bitop[3..6], [Reply::Integer(2), Reply::Integer(-1), Reply::Integer(1)]);
     }
 
@@ -257,7 +257,7 @@ mod tests {
         assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "zunionstore", "d", "2", "a", "b"])), ["d", "a", "b"]);
         assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "sort", "k", "BY", "w_*", "STORE", "d"])), ["k", "d"]);
         let Reply::Array(items) = ask(&["COMMAND", "GETKEYSANDFLAGS", "COPY", "a", "b"]) else {
-            panic!("an array")
+            panic!("expected an array")
         };
         let flags =
             |words: &[&'static str]| Reply::Set(words.iter().map(|word| Reply::simple(*word)).collect());

@@ -73,7 +73,7 @@ pub struct Command {
     since: &'static str,
     /// One line.
     summary: &'static str,
-    /// In the size of what.
+    /// The time that one node needs once the key is in its row cache. Each note defines its own variables.
     complexity: &'static str,
     /// Whether there is something better.
     deprecated: Option<Deprecation>,
@@ -137,14 +137,14 @@ const ROW: Command = Command {
 };
 
 /// What containers of subcommands leave out.
-const CONTAINER: Command = Command { arity: -2, complexity: "Depends on subcommand.", ..ROW };
+const CONTAINER: Command = Command { arity: -2, complexity: "See the subcommands", ..ROW };
 
 /// What `HELP` subcommands leave out.
 const HELP: Command = Command {
     run: Run::AtOnce(|_, args| Ok(docs::help(args))),
     arity: 2,
     flags: flags("loading stale"),
-    summary: "Show helpful text about the different subcommands",
+    summary: "List the subcommands with their syntax and purpose",
     ..ROW
 };
 

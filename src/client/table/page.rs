@@ -7,21 +7,21 @@ const DOCUMENT: &str = include_str!("../../../docs/commands.md");
 /// Chapters in the order of the page.
 const CHAPTERS: [(Group, &str); 17] = [
     (Group::String, "Strings and counters"),
-    (Group::Bitmap, "Bits"),
+    (Group::Bitmap, "Bitmaps"),
     (Group::Hash, "Hashes"),
     (Group::List, "Lists"),
     (Group::Set, "Sets"),
     (Group::SortedSet, "Sorted sets"),
-    (Group::Geo, "Places on earth"),
+    (Group::Geo, "Geospatial indexes"),
     (Group::Stream, "Streams"),
     (Group::Hyperloglog, "HyperLogLog"),
     (Group::Generic, "Keys"),
-    (Group::PubSub, "Publish and subscribe"),
+    (Group::PubSub, "Pub/sub"),
     (Group::Transactions, "Transactions"),
     (Group::Connection, "Connection"),
     (Group::Server, "Server"),
     (Group::Cluster, "Cluster"),
-    (Group::Gyre, "Gyre's own"),
+    (Group::Gyre, "Gyre-specific commands"),
     (Group::Scripting, "Scripts and functions"),
 ];
 
@@ -42,7 +42,7 @@ fn lists() -> String {
         text += &format!("\n## {title}\n\n{}", lines.concat());
     }
     let listed = text.lines().filter(|line| line.starts_with("- ")).count();
-    assert_eq!(listed, commands.len(), "a chapter is missing");
+    assert_eq!(listed, commands.len(), "a command group has no section");
     text
 }
 

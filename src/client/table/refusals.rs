@@ -4,15 +4,16 @@ use gyre_protocol::{Args, Reply};
 
 use crate::client::commands::words::is;
 
-const NO_MANAGEMENT: &str = "ERR CLUSTER slots and members are not managed by hand: nodes started with the same --seeds \
-                             form one ring, which decides who holds a slot; see GYRE STATUS and GYRE RING";
-const NO_FAILOVER: &str = "ERR there is no failover: every replica of a key takes reads and writes";
+const NO_MANAGEMENT: &str = "ERR CLUSTER slots and members are managed automatically: nodes started with the same --seeds \
+                             form one ring, which assigns slots to nodes; see GYRE STATUS and GYRE RING";
+const NO_FAILOVER: &str =
+    "ERR nodes have no master or replica role: every replica of a key accepts reads and writes, and failover is automatic";
 const NO_PAUSE: &str =
     "ERR CLIENT PAUSE is not supported: it would pause one node and leave the others running";
 const NO_MAINTENANCE: &str = "ERR CLIENT MAINT_NOTIFICATIONS is not supported by this version of Gyre";
 const NO_DUMPS: &str =
-    "ERR functions are not dumped: FUNCTION LIST WITHCODE shows their text, for FUNCTION LOAD";
-const NO_DEBUGGER: &str = "ERR there is no debugger for scripts; redis.log writes to the node's log";
+    "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
+const NO_DEBUGGER: &str = "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
 
 /// Container, subcommand, and what to say.
 const REFUSALS: &[(&str, &str, &str)] = &[

@@ -67,7 +67,7 @@ mod tests {
         let owned: OwnedArgs = words.iter().collect();
         resolve(owned.args()).map(|command| command.name).map_err(|reply| match reply {
             Reply::Error(text) => text.into_owned(),
-            other => panic!("{other:?} is no error"),
+            other => panic!("{other:?} is not an error"),
         })
     }
 

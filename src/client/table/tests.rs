@@ -80,7 +80,7 @@ proptest! {
             Err(reply) => {
                 let mut out = Vec::new();
                 reply.write(&mut Writer::new(&mut out, Resp::Two));
-                let line = out.strip_suffix(b"\r\n").expect("ends its line");
+                let line = out.strip_suffix(b"\r\n").expect("the reply ends with CRLF");
                 assert!((line.starts_with(b"-ERR ") || line.starts_with(b"-EXECABORT ")) && !line.iter().any(|byte| matches!(byte, b'\r' | b'\n')));
             }
         }

@@ -13,14 +13,13 @@ const ROW: Command = Command {
     since: "6.0.0",
     ..table::ROW
 };
-const OF_USERS: &str = "O(N). Where N is the number of configured users.";
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "acl",
         group: Group::Server,
         since: "6.0.0",
-        summary: "A container for Access List Control commands",
+        summary: "Manage the cluster's users and their permissions",
         ..CONTAINER
     },
     Command {
@@ -28,8 +27,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::AtOnce(|_, args| acl::cat(args)),
         arity: -2,
         flags: flags("noscript loading stale"),
-        summary: "List the ACL categories or the commands inside a category",
-        complexity: "O(1) since the categories and commands are a fixed set.",
+        summary: "Show the category names that ACL rules accept, or expand one category to its commands",
+        complexity: "O(C) for C commands in the command table",
         arguments: "[categoryname]",
         ..ROW
     },
@@ -37,8 +36,8 @@ pub(super) const ROWS: &[Command] = &[
         name: "acl|deluser",
         run: Run::Task(|cx, args| Box::pin(acl::deluser(cx, args))),
         arity: -3,
-        summary: "Remove the specified ACL users and the associated rules",
-        complexity: "O(1) amortized time considering the typical user.",
+        summary: "Delete users on all nodes, and close their connections",
+        complexity: "O(M log N) for M users given, out of N",
         arguments: "username...",
         ..ROW
     },
@@ -47,8 +46,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::AtOnce(|cx, args| acl::dryrun(cx, args)),
         arity: -4,
         since: "7.0.0",
-        summary: "Returns whether the user can execute the given command without executing the command.",
-        complexity: "O(1).",
+        summary: "Test a request against a user's permissions; nothing is run",
+        complexity: "O(R * A) for R rules and A arguments",
         arguments: "username command [arg...]",
         ..ROW
     },
@@ -57,7 +56,7 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::AtOnce(|_, args| acl::genpass(args)),
         arity: -2,
         flags: flags("noscript loading stale"),
-        summary: "Generate a pseudorandom secure password to use for ACL users",
+        summary: "Create a random hexadecimal password, of 256 bits by default",
         arguments: "[bits:integer]",
         ..ROW
     },
@@ -65,61 +64,61 @@ pub(super) const ROWS: &[Command] = &[
         name: "acl|getuser",
         run: Run::AtOnce(|cx, args| Ok(acl::getuser(cx, args))),
         arity: 3,
-        summary: "Get the rules for a specific ACL user",
-        complexity: "O(N). Where N is the number of password, command and pattern rules that the user has.",
+        summary: "Describe one user: flags, password hashes, and allowed commands, keys and channels",
+        complexity: "O(R) for R rules of the user",
         arguments: "username",
         ..ROW
     },
     Command {
         name: "acl|list",
         run: Run::AtOnce(|cx, _| Ok(acl::list(cx))),
-        summary: "List the current ACL rules in ACL config file format",
-        complexity: OF_USERS,
+        summary: "Print every user as one line of rules",
+        complexity: "O(R) for R rules of all users",
         ..ROW
     },
     Command {
         name: "acl|load",
         run: Run::Task(|cx, _| Box::pin(acl::load(cx))),
-        summary: "Read the users of the cluster now",
-        complexity: OF_USERS,
+        summary: "Refresh this node's copy of the cluster's users immediately",
+        complexity: "O(R) for R rules of all users",
         ..ROW
     },
     Command {
         name: "acl|log",
         run: Run::AtOnce(|cx, args| acl::log(cx, args)),
         arity: -2,
-        summary: "List latest events denied because of ACLs in place",
-        complexity: "O(N) with N being the number of entries shown.",
+        summary: "Read or clear this node's record of failed logins and permission errors",
+        complexity: "O(M) for M entries returned",
         arguments: "[operation:<count:integer|RESET>]",
         ..ROW
     },
     Command {
         name: "acl|save",
         run: Run::AtOnce(|_, _| Ok(Reply::Ok)),
-        summary: "Does nothing: users are saved as they are set",
+        summary: "Reply OK and do nothing, because users are persisted whenever they change",
         ..ROW
     },
     Command {
         name: "acl|setuser",
         run: Run::Task(|cx, args| Box::pin(acl::setuser(cx, args))),
         arity: -3,
-        summary: "Modify or create the rules for a specific ACL user",
-        complexity: "O(N). Where N is the number of rules provided.",
+        summary: "Apply rules to a user on all nodes; an unknown name creates the user",
+        complexity: "O(R) for R rules of the user",
         arguments: "username [rule...]",
         ..ROW
     },
     Command {
         name: "acl|users",
         run: Run::AtOnce(|cx, _| Ok(acl::users(cx))),
-        summary: "List the username of all the configured ACL rules",
-        complexity: OF_USERS,
+        summary: "Name every user of the cluster",
+        complexity: "O(N) for N users",
         ..ROW
     },
     Command {
         name: "acl|whoami",
         run: Run::AtOnce(|cx, _| Ok(acl::whoami(cx))),
         flags: flags("noscript loading stale"),
-        summary: "Return the name of the user associated to the current connection",
+        summary: "Show which user this connection is logged in as",
         ..ROW
     },
     Command { name: "acl|help", group: Group::Server, since: "6.0.0", ..HELP },

@@ -14,7 +14,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.2.0",
-        summary: "Sets or clears the bit at offset in the string value stored at key",
+        summary: "Write one bit, padding the string with zeros as needed, and reply with the old bit",
+        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
         arguments: "key offset:integer value:integer",
         ..ROW
     },
@@ -25,7 +26,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.2.0",
-        summary: "Returns the bit value at offset in the string value stored at key",
+        summary: "Read one bit; offsets beyond the end of the string read as 0",
         arguments: "key offset:integer",
         ..ROW
     },
@@ -36,8 +37,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.6.0",
-        summary: "Count set bits in a string",
-        complexity: "O(N)",
+        summary: "Report how many bits are 1 in a string or in a range of it",
+        complexity: "O(B) for B bytes in the range",
         arguments: "key [range:(start:integer end:integer [unit:<BYTE|BIT>])]",
         ..ROW
     },
@@ -48,8 +49,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.7",
-        summary: "Find first bit set or clear in a string",
-        complexity: "O(N)",
+        summary: "Locate the lowest offset at which a string has a 0, or a 1",
+        complexity: "O(B) for B bytes in the range",
         arguments: "key bit:integer [range:(start:integer [end-unit-block:(end:integer [unit:<BYTE|BIT>])])]",
         ..ROW
     },
@@ -60,8 +61,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")],
         since: "2.6.0",
-        summary: "Perform bitwise operations between strings",
-        complexity: "O(N)",
+        summary: "Compute AND, OR, XOR or NOT of strings, and write the outcome to the destination key",
+        complexity: "O(K * B) for K source keys, the longest of which has B bytes",
         arguments: "operation:<AND|OR|XOR|NOT> destkey:key key...",
         ..ROW
     },
@@ -72,8 +73,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
         since: "3.2.0",
-        summary: "Perform arbitrary bitfield integer operations on strings",
-        complexity: "O(1) for each subcommand specified",
+        summary: "Read, write or add to integers of up to 64 bits that are packed into a string",
+        complexity: "O(M) for M operations; a write also costs as much as SETBIT",
         arguments: "key [operation:<GET get-block:(encoding offset:integer)|write:([OVERFLOW overflow-block:<WRAP|SAT|FAIL>] write-operation:<SET set-block:(encoding offset:integer value:integer)|INCRBY incrby-block:(encoding offset:integer increment:integer)>)>...]",
         ..ROW
     },
@@ -84,8 +85,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.0.0",
-        summary: "Perform arbitrary bitfield integer operations on strings. Read-only variant of BITFIELD",
-        complexity: "O(1) for each subcommand specified",
+        summary: "Read integers of up to 64 bits that are packed into a string",
+        complexity: "O(M) for M operations",
         arguments: "key [GET get-block:(encoding offset:integer)]...",
         ..ROW
     },

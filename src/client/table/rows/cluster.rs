@@ -11,7 +11,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "cluster",
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "A container for cluster commands",
+        summary: "Describe the cluster in the formats that Redis Cluster clients expect",
         ..CONTAINER
     },
     Command {
@@ -21,7 +21,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Provides info about Redis Cluster node state",
+        summary: "Summarize slot coverage, member count and epoch as this node sees them",
+        complexity: "O(R) for R slot ranges",
         ..ROW
     },
     Command {
@@ -31,8 +32,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Get Cluster config for the node",
-        complexity: "O(N) where N is the total number of Cluster nodes",
+        summary: "Print one line per member, with its address, state and the slots for which it is the first replica",
+        complexity: "O(R) for R slot ranges",
         ..ROW
     },
     Command {
@@ -42,8 +43,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Get array of Cluster slot to node mappings",
-        complexity: "O(N) where N is the total number of Cluster nodes",
+        summary: "List each slot range with its first replica, so that clients can route requests",
+        complexity: "O(R) for R slot ranges",
         deprecated: Some(Deprecation { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
         ..ROW
     },
@@ -54,8 +55,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output"],
         since: "7.0.0",
-        summary: "Get array of cluster slots to node mappings",
-        complexity: "O(N) where N is the total number of cluster nodes",
+        summary: "List each node as a shard of its own, with the slots for which it is the first replica",
+        complexity: "O(R) for R slot ranges",
         ..ROW
     },
     Command {
@@ -64,7 +65,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("stale"),
         since: "3.0.0",
-        summary: "Return the node id",
+        summary: "Show the 40-digit identifier of this node",
         ..ROW
     },
     Command {
@@ -74,7 +75,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "7.2.0",
-        summary: "Returns the shard ID of a node.",
+        summary: "Same as CLUSTER MYID, because each node is its own shard",
         ..ROW
     },
     Command {
@@ -83,8 +84,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("stale"),
         since: "3.0.0",
-        summary: "Returns the hash slot of the specified key",
-        complexity: "O(N) where N is the number of bytes in the key",
+        summary: "Compute which of the 16,384 slots a key name belongs to",
+        complexity: "O(B) for a key name of B bytes",
         arguments: "key:string",
         ..ROW
     },
@@ -94,7 +95,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("stale"),
         since: "3.0.0",
-        summary: "Return the number of local keys in the specified hash slot",
+        summary: "Report how many keys one slot has in the selected database",
         arguments: "slot:integer",
         ..ROW
     },
@@ -105,8 +106,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Return local key names in the specified hash slot",
-        complexity: "O(N) where N is the number of requested keys",
+        summary: "Fetch up to count key names from one slot, whichever nodes store it",
+        complexity: "O(M) for M keys returned",
         arguments: "slot:integer count:integer",
         ..ROW
     },
@@ -117,8 +118,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "7.0.0",
-        summary: "Returns a list of all TCP links to and from peer nodes in cluster",
-        complexity: "O(N) where N is the total number of Cluster nodes",
+        summary: "Show one entry per connected peer, with the bytes queued for it",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {
@@ -128,8 +129,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Return the number of failure reports active for a given node",
-        complexity: "O(N) where N is the number of failure reports",
+        summary: "Reply 1 if this node considers the named node down, and 0 otherwise",
+        complexity: "O(N) for N nodes",
         arguments: "node-id",
         ..ROW
     },
@@ -140,8 +141,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin stale"),
         tips: &["nondeterministic_output"],
         since: "5.0.0",
-        summary: "List replica nodes of the specified master node",
-        complexity: "O(N) where N is the number of replicas.",
+        summary: "Reply with an empty list, because Gyre replicates slots rather than whole nodes",
+        complexity: "O(N) for N nodes",
         arguments: "node-id",
         ..ROW
     },

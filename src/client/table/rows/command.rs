@@ -13,8 +13,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "2.8.13",
-        summary: "Get array of Redis command details",
-        complexity: "O(N) where N is the total number of Redis commands",
+        summary: "Describe every command that Gyre supports: arity, flags and key positions",
+        complexity: "O(C) for C commands in the command table",
         ..ROW
     },
     Command {
@@ -23,7 +23,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("loading stale"),
         since: "2.8.13",
-        summary: "Get total number of Redis commands",
+        summary: "Report how many commands Gyre supports, excluding subcommands",
+        complexity: "O(C) for C commands in the command table",
         ..ROW
     },
     Command {
@@ -33,8 +34,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "2.8.13",
-        summary: "Get array of specific Redis command details, or all when no argument is given.",
-        complexity: "O(N) where N is the number of commands to look up",
+        summary: "Describe the arity, flags and key positions of the named commands, or of all",
+        complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
         ..ROW
     },
@@ -45,8 +46,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "Get array of specific Redis command documentation",
-        complexity: "O(N) where N is the number of commands to look up",
+        summary: "Show the summary, complexity and syntax of the named commands, or of all",
+        complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
         ..ROW
     },
@@ -57,8 +58,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "Get an array of Redis command names",
-        complexity: "O(N) where N is the total number of Redis commands",
+        summary: "Name the supported commands, optionally only those in an ACL category or matching a pattern",
+        complexity: "O(C) for C commands in the command table",
         arguments: "[FILTERBY filterby:<MODULE module-name|ACLCAT category|PATTERN pattern>]",
         ..ROW
     },
@@ -68,8 +69,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("loading stale"),
         since: "2.8.13",
-        summary: "Extract keys given a full Redis command",
-        complexity: "O(N) where N is the number of arguments to the command",
+        summary: "Show which arguments of a request are keys, without running it",
+        complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
         ..ROW
     },
@@ -79,8 +80,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("loading stale"),
         since: "7.0.0",
-        summary: "Extract keys and access flags given a full Redis command",
-        complexity: "O(N) where N is the number of arguments to the command",
+        summary: "Like COMMAND GETKEYS, and also show whether each key is read, written or deleted",
+        complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
         ..ROW
     },

@@ -1,4 +1,4 @@
-//! The connection itself: who is there, in which version, with which settings.
+//! Connection commands: authentication, protocol version and per-connection settings.
 
 use gyre_protocol::Reply;
 
@@ -16,7 +16,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("fast"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
-        summary: "Ping the server",
+        summary: "Check that the node responds; it replies PONG, or repeats the message",
         arguments: "[message]",
         ..ROW
     },
@@ -26,7 +26,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("loading stale fast"),
         since: "1.0.0",
-        summary: "Echo the given string",
+        summary: "Reply with the argument, unchanged",
         arguments: "message",
         ..ROW
     },
@@ -40,7 +40,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: -1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "6.0.0",
-        summary: "Handshake with Redis",
+        summary: "Negotiate RESP2 or RESP3, optionally log in and name the client, and describe the node",
         arguments: "[arguments:(protover:integer [AUTH credentials:(username password)] [SETNAME clientname])]",
         ..ROW
     },
@@ -54,8 +54,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "1.0.0",
-        summary: "Authenticate to the server",
-        complexity: "O(N) where N is the number of passwords defined for the user",
+        summary: "Log in with a password, as the default user unless another is named",
+        complexity: "O(P) for P passwords of the user",
         arguments: "[username] password",
         ..ROW
     },
@@ -65,8 +65,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "1.0.0",
-        summary: "Close the connection",
-        deprecated: Some(Deprecation { since: "7.2.0", replaced_by: "just closing the connection" }),
+        summary: "Reply OK, and then disconnect",
+        deprecated: Some(Deprecation { since: "7.2.0", replaced_by: "closing the socket" }),
         ..ROW
     },
     Command {
@@ -77,7 +77,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "6.2.0",
-        summary: "Reset the connection",
+        summary: "Put this connection back into its initial state: user, database, protocol, transaction and subscriptions",
         ..ROW
     },
     Command {
@@ -86,7 +86,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("loading stale fast"),
         since: "1.0.0",
-        summary: "Change the selected database for the current connection",
+        summary: "Direct later commands to another numbered database; unlike in Redis Cluster, all databases are available",
         arguments: "index:integer",
         ..ROW
     },
@@ -94,7 +94,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "client",
         group: Group::Connection,
         since: "2.4.0",
-        summary: "A container for client connection commands",
+        summary: "Inspect and configure client connections",
         ..CONTAINER
     },
     Command {
@@ -103,7 +103,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("noscript loading stale"),
         since: "5.0.0",
-        summary: "Returns the client ID for the current connection",
+        summary: "Show the number that identifies this connection on its node",
         ..ROW
     },
     Command {
@@ -113,7 +113,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript loading stale"),
         tips: &["nondeterministic_output"],
         since: "6.2.0",
-        summary: "Returns information about the current client connection.",
+        summary: "Show this connection's line of CLIENT LIST",
         ..ROW
     },
     Command {
@@ -123,8 +123,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output"],
         since: "2.4.0",
-        summary: "Get the list of client connections",
-        complexity: "O(N) where N is the number of client connections",
+        summary: "Describe each client of this node on one line",
+        complexity: "O(N) for N clients of the node",
         arguments: "[TYPE client-type:<NORMAL|MASTER|REPLICA|PUBSUB>] [ID client-id:integer...]",
         ..ROW
     },
@@ -135,7 +135,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.6.9",
-        summary: "Set the current connection name",
+        summary: "Label this connection, so that it can be recognized in CLIENT LIST",
         arguments: "connection-name",
         ..ROW
     },
@@ -145,7 +145,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("noscript loading stale"),
         since: "2.6.9",
-        summary: "Get the current connection name",
+        summary: "Show the label that CLIENT SETNAME has set",
         ..ROW
     },
     Command {
@@ -155,7 +155,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "7.2.0",
-        summary: "Sets information specific to the client or connection.",
+        summary: "Record the name or version of the client library, for CLIENT LIST",
         arguments: "attr:<LIB-NAME libname|LIB-VER libver>",
         ..ROW
     },
@@ -165,8 +165,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "5.0.0",
-        summary: "Unblock a client blocked in a blocking command from a different connection",
-        complexity: "O(log N) where N is the number of client connections",
+        summary: "End the wait of another client of this node, as if it had timed out or with an error",
+        complexity: "O(log N) for N clients of the node",
         arguments: "client-id:integer [unblock-type:<TIMEOUT|ERROR>]",
         ..ROW
     },
@@ -176,8 +176,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "2.4.0",
-        summary: "Kill the connection of a client",
-        complexity: "O(N) where N is the number of client connections",
+        summary: "Disconnect the clients of this node that match an address or filters",
+        complexity: "O(N) for N clients of the node",
         arguments: "filter:<ip-port|new-format:<[ID client-id:integer]|[TYPE type:<NORMAL|MASTER|SLAVE|REPLICA|PUBSUB>]|[USER username]|[ADDR ip-port]|[LADDR ip-port]|[SKIPME yes/no:<YES|NO>]>...>",
         ..ROW
     },
@@ -187,7 +187,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("noscript loading stale"),
         since: "3.2.0",
-        summary: "Instruct the server whether to reply to commands",
+        summary: "Suppress or resume replies on this connection, or skip only the next one",
         arguments: "action:<ON|OFF|SKIP>",
         ..ROW
     },
@@ -197,7 +197,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("admin noscript loading stale"),
         since: "7.0.0",
-        summary: "Set client eviction mode for the current connection",
+        summary: "Set a flag that has no effect, because Gyre never evicts clients",
         arguments: "enabled:<ON|OFF>",
         ..ROW
     },
@@ -207,7 +207,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("noscript loading stale"),
         since: "7.2.0",
-        summary: "Controls whether commands sent by the client affect the LRU/LFU of accessed keys.",
+        summary: "Set a flag that appears in CLIENT LIST, but has no effect on eviction",
         arguments: "enabled:<ON|OFF>",
         ..ROW
     },
@@ -217,8 +217,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("noscript loading stale"),
         since: "6.0.0",
-        summary: "Controls server-assisted client-side caching for the connection.",
-        complexity: "O(1). Some options may introduce additional complexity.",
+        summary: "Start or stop sending invalidations for the keys that this client caches",
+        complexity: "O(1), plus the cost of registering each PREFIX",
         arguments: "status:<ON|OFF> [REDIRECT client-id:integer] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
         ..ROW
     },
@@ -228,7 +228,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("noscript loading stale"),
         since: "6.0.0",
-        summary: "Instructs the server whether to track the keys in the next request.",
+        summary: "In OPTIN or OPTOUT mode, include or exclude the keys that the following command reads",
         arguments: "mode:<YES|NO>",
         ..ROW
     },
@@ -238,7 +238,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("noscript loading stale"),
         since: "6.2.0",
-        summary: "Returns information about server-assisted client-side caching for the connection.",
+        summary: "Show the options with which CLIENT TRACKING was enabled",
         ..ROW
     },
     Command {
@@ -247,7 +247,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("noscript loading stale"),
         since: "6.0.0",
-        summary: "Returns the client ID to which the connection's tracking notifications are redirected.",
+        summary: "Show the REDIRECT target of CLIENT TRACKING: 0 if there is none, -1 if tracking is off",
         ..ROW
     },
     Command {
@@ -264,7 +264,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript loading stale fast"),
         group: Group::Gyre,
         since: "1.0.0",
-        summary: "Sets or shows how many replicas must answer the reads and writes of this connection.",
+        summary: "Set or show this connection's consistency levels and quorum mode",
         arguments: "[READ] [WRITE] [level:<ONE|QUORUM|ALL>] [mode:<SLOPPY|STRICT>]",
         ..ROW
     },
@@ -275,7 +275,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale fast"),
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "Enables read queries for a connection to a cluster replica node",
+        summary: "Lower this connection's read consistency to ONE",
         ..ROW
     },
     Command {
@@ -285,7 +285,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale fast"),
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "Disables read queries for a connection to a cluster replica node",
+        summary: "Restore the read consistency that applied before READONLY",
         ..ROW
     },
     Command {
@@ -295,7 +295,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("fast"),
         group: Group::Cluster,
         since: "3.0.0",
-        summary: "Sent by cluster clients after an -ASK redirect",
+        summary: "Reply OK and do nothing, because Gyre never redirects a client",
         ..ROW
     },
 ];

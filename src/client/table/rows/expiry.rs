@@ -16,7 +16,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.0.0",
-        summary: "Set a key's time to live in seconds",
+        summary: "Schedule a key for deletion a number of seconds from now",
         arguments: "key seconds:integer [condition:<NX|XX|GT|LT>]",
         ..ROW
     },
@@ -27,7 +27,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.6.0",
-        summary: "Set a key's time to live in milliseconds",
+        summary: "Schedule a key for deletion a number of milliseconds from now",
         arguments: "key milliseconds:integer [condition:<NX|XX|GT|LT>]",
         ..ROW
     },
@@ -38,7 +38,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.2.0",
-        summary: "Set the expiration for a key as a UNIX timestamp",
+        summary: "Schedule a key for deletion at an absolute time, in seconds since 1970",
         arguments: "key unix-time-seconds:unix-time [condition:<NX|XX|GT|LT>]",
         ..ROW
     },
@@ -49,7 +49,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.6.0",
-        summary: "Set the expiration for a key as a UNIX timestamp specified in milliseconds",
+        summary: "Schedule a key for deletion at an absolute time, in milliseconds since 1970",
         arguments: "key unix-time-milliseconds:unix-time [condition:<NX|XX|GT|LT>]",
         ..ROW
     },
@@ -60,7 +60,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "7.0.0",
-        summary: "Get the expiration Unix timestamp for a key",
+        summary: "Show when a key will be deleted, in seconds since 1970; -1 means never, -2 no such key",
         arguments: "key",
         ..ROW
     },
@@ -71,7 +71,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "7.0.0",
-        summary: "Get the expiration Unix timestamp for a key in milliseconds",
+        summary: "Show when a key will be deleted, in milliseconds since 1970; -1 means never, -2 no such key",
         arguments: "key",
         ..ROW
     },
@@ -83,7 +83,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Get the time to live for a key in seconds",
+        summary: "Show how many seconds a key has left; -1 means no expiry, -2 no such key",
         arguments: "key",
         ..ROW
     },
@@ -95,7 +95,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.6.0",
-        summary: "Get the time to live for a key in milliseconds",
+        summary: "Show how many milliseconds a key has left; -1 means no expiry, -2 no such key",
         arguments: "key",
         ..ROW
     },
@@ -106,7 +106,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.2.0",
-        summary: "Remove the expiration from a key",
+        summary: "Cancel a key's scheduled deletion",
         arguments: "key",
         ..ROW
     },

@@ -12,7 +12,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "gyre",
         group: Group::Gyre,
         since: "1.0.0",
-        summary: "A container for commands about the Gyre cluster.",
+        summary: "Monitor and administer the Gyre cluster",
         ..CONTAINER
     },
     Command {
@@ -21,8 +21,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "Returns the nodes of the cluster, their state, addresses and share of the ring.",
-        complexity: "O(N) where N is the number of nodes",
+        summary: "List the nodes of the cluster with their state, addresses and share of the ring",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {
@@ -31,8 +31,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "Returns the tokens of the ring with their nodes, or the replicas of one key.",
-        complexity: "O(N) where N is the number of tokens",
+        summary: "List the ring's tokens with their nodes, or the replicas of one key",
+        complexity: "O(T) for T tokens; O(1) with KEY",
         arguments: "[KEY key:string]",
         ..ROW
     },
@@ -45,8 +45,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "1.0.0",
-        summary: "Returns what each replica holds of a key: state, version, digest, length, expiry.",
-        complexity: "O(N) where N is the number of replicas",
+        summary: "Compare the replicas of a key: state, version, digest, length and expiry on each",
+        complexity: "O(R) for R replicas",
         arguments: "key",
         ..ROW
     },
@@ -56,8 +56,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("admin noscript loading stale"),
         since: "0.2.0",
-        summary: "Returns what this node keeps for nodes that missed it, and how fast it hands it over.",
-        complexity: "O(N) where N is the number of nodes",
+        summary: "Show the hints that this node holds for other nodes, and the rate of hinted handoff",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {
@@ -67,8 +67,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript"),
         tips: &["nondeterministic_output"],
         since: "0.2.0",
-        summary: "Returns the keys that clients of this node ask for most, and how often.",
-        complexity: "O(N) where N is the number of keys that are returned",
+        summary: "List the keys that this node's clients access most often, with their request rates",
+        complexity: "O(M) for M keys returned",
         arguments: "[count:integer]",
         ..ROW
     },
@@ -80,8 +80,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         waits: true,
         since: "0.2.0",
-        summary: "Returns state, load, commands, hot keys and slow commands of all nodes, as JSON.",
-        complexity: "O(N) where N is the number of nodes",
+        summary: "Report the state, load, command rates, hot keys and slow log of all nodes, as JSON",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {
@@ -92,8 +92,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         waits: true,
         since: "0.2.0",
-        summary: "Returns what each node answers to SLOWLOG, LATENCY, CLIENT LIST or ACL LOG.",
-        complexity: "O(N) where N is the number of nodes",
+        summary: "Run SLOWLOG, LATENCY, CLIENT LIST or ACL LOG on every node, and collect the replies",
+        complexity: "O(N) for N nodes",
         arguments: "command subcommand [arg...]",
         ..ROW
     },
@@ -103,8 +103,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "Has replicas compared and made equal, or returns how that stands.",
-        complexity: "O(N) where N is the number of nodes; the comparison itself goes on behind the answer",
+        summary: "Start anti-entropy repair, or show its progress",
+        complexity: "O(N) for N nodes; the repair continues in the background",
         arguments: "[action:<STATUS|ALL|SLOT slot:integer>]",
         ..ROW
     },
@@ -114,8 +114,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "0.2.0",
-        summary: "Returns how the ring changes, or has nodes leave it or own another part of it.",
-        complexity: "O(N) where N is the number of nodes; the change itself goes on behind the answer",
+        summary: "Show or cancel a ring transition, remove or reconfigure a node, or change the replication factor",
+        complexity: "O(N) for N nodes; rebalancing continues in the background",
         arguments: "[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]",
         ..ROW
     },
@@ -125,8 +125,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript no_multi"),
         since: "0.2.0",
-        summary: "Makes a checkpoint of this node for as long as the connection lasts, or returns a piece of it.",
-        complexity: "O(N) where N is the number of files",
+        summary: "Create a checkpoint of this node that lasts until the connection closes, or read part of one of its files",
+        complexity: "O(F) for F files in the checkpoint",
         arguments: "[piece:(file:string offset:integer)]",
         ..ROW
     },
@@ -137,8 +137,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write admin noscript no_multi"),
         keys: &[keys(2, 0, 1, "RW update")],
         since: "0.2.0",
-        summary: "Gives all replicas of a key rows from a backup, under the versions that they had.",
-        complexity: "O(N) where N is the number of rows",
+        summary: "Write a key's rows from a backup to all of its replicas, keeping their original versions",
+        complexity: "O(M) for M rows",
         arguments: "key database:integer rows:string",
         ..ROW
     },
@@ -148,8 +148,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 2,
         flags: flags("admin noscript"),
         since: "0.2.0",
-        summary: "Returns the time up to which this node may have forgotten deletions.",
-        complexity: "O(N) where N is the number of slots",
+        summary: "Show the time up to which this node may have purged tombstones; an older backup can revive deleted keys",
+        complexity: "O(S) for S slots",
         ..ROW
     },
     Command { name: "gyre|help", group: Group::Gyre, since: "1.0.0", ..HELP },
@@ -161,8 +161,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Returns the context of a key and every value that no write with a context has replaced.",
-        complexity: "O(N) where N is the number of values",
+        summary: "Read all concurrent values (siblings) of a key, and their causal context",
+        complexity: "O(N) for N siblings",
         arguments: "key",
         ..ROW
     },
@@ -175,8 +175,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.0.0",
-        summary: "Sets a value in place of those that the context has seen, beside all others.",
-        complexity: "O(N) where N is the number of values",
+        summary: "Write a value that replaces the siblings covered by a causal context, and keeps all others",
+        complexity: "O(N) for N siblings",
         arguments: "key context value [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time>]",
         ..ROW
     },
@@ -188,8 +188,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
-        summary: "Deletes the values that the context has seen.",
-        complexity: "O(N) where N is the number of values",
+        summary: "Delete the siblings covered by a causal context, and keep all others",
+        complexity: "O(N) for N siblings",
         arguments: "key context",
         ..ROW
     },

@@ -17,8 +17,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.8.9",
-        summary: "Adds the specified elements to the specified HyperLogLog.",
-        complexity: "O(1) to add every element.",
+        summary: "Record elements in a distinct-count sketch; concurrent additions on different nodes merge",
+        complexity: "O(M) for M elements given; a change rewrites a sketch of 12 KiB",
         arguments: "key [element...]",
         ..ROW
     },
@@ -29,8 +29,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, -1, 1, "RW access")],
         since: "2.8.9",
-        summary: "Return the approximated cardinality of the set(s) observed by the HyperLogLog at key(s).",
-        complexity: "O(1) with a very small average constant time when called with a single key. O(N) with N being the number of keys, and much bigger constant times, when called with multiple keys.",
+        summary: "Estimate how many distinct elements were recorded in one or more sketches",
+        complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",
         arguments: "key...",
         ..ROW
     },
@@ -41,8 +41,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access insert"), keys(2, -1, 1, "RO access")],
         since: "2.8.9",
-        summary: "Merge N different HyperLogLogs into a single one.",
-        complexity: "O(N) to merge N HyperLogLogs, but with high constant times.",
+        summary: "Fold source sketches into the destination, which then counts their union",
+        complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",
         arguments: "destkey:key [sourcekey:key...]",
         ..ROW
     },

@@ -18,8 +18,8 @@ const RESTORE: Command = Command {
     categories: categories("keyspace dangerous"),
     keys: &[keys(1, 0, 1, "OW update")],
     since: "2.6.0",
-    summary: "Create a key using the provided serialized value, previously obtained using DUMP.",
-    complexity: "O(1) to create the new key and additional O(N*M) to reconstruct the serialized value, where N is the number of Redis objects composing the value and M their average size. For small string values the time complexity is thus O(1)+O(1*M) where M is small, so simply O(1). However for sorted set values the complexity is O(N*M*log(N)) because inserting values into sorted sets is O(log(N)).",
+    summary: "Load a payload in Redis's DUMP format into a key",
+    complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes",
     arguments: "key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]",
     ..ROW
 };
@@ -34,8 +34,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
         since: "1.0.0",
-        summary: "Delete a key",
-        complexity: "O(N) where N is the number of keys that will be removed. When a key to remove holds a value other than a string, the individual complexity for this key is O(M) where M is the number of elements in the list, set, sorted set or hash. Removing a single key that holds a string value is O(1).",
+        summary: "Replace keys with tombstones, atomically, and report how many of them existed",
+        complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
         ..ROW
     },
@@ -48,8 +48,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
         since: "4.0.0",
-        summary: "Delete a key asynchronously in another thread. Otherwise it is just as DEL, but non blocking.",
-        complexity: "O(1) for each key removed regardless of its size. Then the command does O(N) work in a different thread in order to reclaim memory, where N is the number of allocations the deleted objects where composed of.",
+        summary: "Same as DEL; both free the space later, in the background",
+        complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
         ..ROW
     },
@@ -61,8 +61,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RO")],
         since: "1.0.0",
-        summary: "Determine if a key exists",
-        complexity: "O(N) where N is the number of keys to check.",
+        summary: "Count how many of the named keys are present",
+        complexity: "O(K) for K keys",
         arguments: "key...",
         ..ROW
     },
@@ -73,7 +73,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.0.0",
-        summary: "Determine the type stored at key",
+        summary: "Name the kind of value in a key: string, hash, list, set, zset, stream or none",
         arguments: "key",
         ..ROW
     },
@@ -85,8 +85,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RO")],
         since: "3.2.1",
-        summary: "Alters the last access time of a key(s). Returns the number of existing keys specified.",
-        complexity: "O(N) where N is the number of keys that will be touched.",
+        summary: "Same as EXISTS: count how many of the named keys are present",
+        complexity: "O(K) for K keys",
         arguments: "key...",
         ..ROW
     },
@@ -97,7 +97,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW update")],
         since: "1.0.0",
-        summary: "Rename a key",
+        summary: "Transfer a value and its expiry to another key name atomically, overwriting that key",
+        complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key newkey:key",
         ..ROW
     },
@@ -108,7 +109,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW insert")],
         since: "1.0.0",
-        summary: "Rename a key, only if the new key does not exist",
+        summary: "Like RENAME, but do nothing if the target name is taken",
+        complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key newkey:key",
         ..ROW
     },
@@ -119,8 +121,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RO access"), keys(2, 0, 1, "OW update")],
         since: "6.2.0",
-        summary: "Copy a key",
-        complexity: "O(N) worst case for collections, where N is the number of nested items. O(1) for string values.",
+        summary: "Duplicate a value and its expiry under another name, optionally in another database",
+        complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "source:key destination:key [DB destination-db:integer] [REPLACE]",
         ..ROW
     },
@@ -132,7 +134,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access update")],
         is_alone: true,
         since: "1.0.0",
-        summary: "Move a key to another database",
+        summary: "Transfer a value and its expiry to the same name in a different database, unless that name is taken",
+        complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key db:integer",
         ..ROW
     },
@@ -144,8 +147,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.6.0",
-        summary: "Return a serialized version of the value stored at the specified key.",
-        complexity: "O(1) to access the key and additional O(N*M) to serialize it, where N is the number of Redis objects composing the value and M their average size. For small string values the time complexity is thus O(1)+O(1*M) where M is small, so simply O(1).",
+        summary: "Export a value in Redis's binary format, for RESTORE on Gyre or Redis",
+        complexity: "O(N) for a collection of N elements; O(B) for a string of B bytes",
         arguments: "key",
         ..ROW
     },
@@ -155,7 +158,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom asking"),
         group: Group::Server,
         since: "3.0.0",
-        summary: "An internal command for migrating keys in a cluster",
+        summary: "Same as RESTORE; Redis Cluster sends this form when it runs MIGRATE",
         ..RESTORE
     },
     Command {
@@ -165,7 +168,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
         since: "1.0.0",
-        summary: "Return a random key from the keyspace",
+        summary: "Pick one of the keys that follow a random position on the ring",
         ..ROW
     },
     Command {
@@ -176,8 +179,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "nondeterministic_output_order"],
         since: "1.0.0",
-        summary: "Find all keys matching the given pattern",
-        complexity: "O(N) with N being the number of keys in the database, under the assumption that the key names in the database and the given pattern have limited length.",
+        summary: "Search the whole cluster for key names that fit a glob, in a single reply",
+        complexity: "O(N) for N keys in the database, or in one slot if the pattern has a literal hash tag",
         arguments: "pattern",
         ..ROW
     },
@@ -188,8 +191,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
         since: "2.8.0",
-        summary: "Incrementally iterate the keys space",
-        complexity: "O(1) for every call. O(N) for a complete iteration, including enough command calls for the cursor to return back to 0. N is the number of elements inside the collection.",
+        summary: "Page through the key names of the whole cluster with a cursor that is valid on every node",
+        complexity: "O(M) per call, for M keys examined",
         arguments: "cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type:string]",
         ..ROW
     },
@@ -205,8 +208,8 @@ pub(super) const ROWS: &[Command] = &[
             key_anywhere_behind("STORE", "OW update"),
         ],
         since: "1.0.0",
-        summary: "Sort the elements in a list, set or sorted set",
-        complexity: "O(N+M*log(M)) where N is the number of elements in the list or set to sort, and M the number of returned elements. When the elements are not sorted, complexity is O(N).",
+        summary: "Order a collection's elements numerically, alphabetically or by other keys, and optionally store them as a list",
+        complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]",
         ..ROW
     },
@@ -218,15 +221,15 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("set sortedset list dangerous"),
         keys: &[keys(1, 0, 1, "RO access"), keys_of_data("RO access")],
         since: "7.0.0",
-        summary: "Sort the elements in a list, set or sorted set. Read-only variant of SORT.",
-        complexity: "O(N+M*log(M)) where N is the number of elements in the list or set to sort, and M the number of returned elements. When the elements are not sorted, complexity is O(N).",
+        summary: "Like SORT, but without STORE",
+        complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA]",
         ..ROW
     },
     Command {
         name: "object",
         since: "2.2.3",
-        summary: "A container for object introspection commands",
+        summary: "Show metadata about a key's value",
         ..CONTAINER
     },
     Command {
@@ -237,7 +240,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "2.2.3",
-        summary: "Inspect the internal encoding of a Redis object",
+        summary: "Name the representation that Redis would choose for this value",
+        complexity: "O(N) for a list of N elements; O(1) for other types",
         arguments: "key",
         ..ROW
     },
@@ -249,7 +253,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "4.0.0",
-        summary: "Get the logarithmic access frequency counter of a Redis object",
+        summary: "Reply with an error if the key exists, because Gyre does not expose access frequencies",
         arguments: "key",
         ..ROW
     },
@@ -261,7 +265,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "2.2.3",
-        summary: "Get the time since a Redis object was last accessed",
+        summary: "Show how many seconds ago a key was last written; reads do not reset this time",
         arguments: "key",
         ..ROW
     },
@@ -273,7 +277,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "2.2.3",
-        summary: "Get the number of references to the value of the key",
+        summary: "Reply 1 if the key exists, because values are never shared",
         arguments: "key",
         ..ROW
     },
@@ -286,7 +290,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         waits: true,
         since: "3.0.0",
-        summary: "Wait for the synchronous replication of all the write commands sent in the context of the current connection",
+        summary: "Block until this connection's earlier writes have reached a number of nodes",
         arguments: "numreplicas:integer timeout:integer",
         ..ROW
     },
@@ -299,7 +303,7 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         waits: true,
         since: "7.2.0",
-        summary: "Blocks until all of the preceding write commands sent by the connection are written to the append-only file of the node and of replicas.",
+        summary: "Block until this connection's earlier writes are on disk on a number of nodes",
         arguments: "numlocal:integer numreplicas:integer timeout:integer",
         ..ROW
     },

@@ -12,7 +12,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "memory",
         group: Group::Server,
         since: "4.0.0",
-        summary: "A container for memory diagnostics commands",
+        summary: "Show how much memory keys take",
         ..CONTAINER
     },
     Command {
@@ -22,8 +22,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO")],
         since: "4.0.0",
-        summary: "Estimate the memory usage of a key",
-        complexity: "O(N) where N is the number of samples.",
+        summary: "Report roughly how many bytes a key takes in one replica's row cache; SAMPLES is ignored",
         arguments: "key [SAMPLES count:integer]",
         ..ROW
     },
@@ -32,17 +31,17 @@ pub(super) const ROWS: &[Command] = &[
         name: "monitor",
         run: Run::Task(|cx, _| Box::pin(monitor::monitor(cx))),
         arity: 1,
-        // Redis has `loading`, too. But a node that does not know its users yet lets everybody run those.
+        // Omits Redis's `loading` flag, which would allow any client to run this until the ACL is loaded.
         flags: flags("admin noscript stale no_multi"),
         since: "1.0.0",
-        summary: "Listen for all requests received by the cluster in real time",
+        summary: "Stream the commands that clients send to any node of the cluster",
         ..ROW
     },
     Command {
         name: "slowlog",
         group: Group::Server,
         since: "2.2.12",
-        summary: "A container for slow log commands",
+        summary: "Inspect the commands on this node that exceeded slowlog-log-slower-than",
         ..CONTAINER
     },
     Command {
@@ -52,8 +51,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin loading stale"),
         tips: &["request_policy:all_nodes", "nondeterministic_output"],
         since: "2.2.12",
-        summary: "Get the slow log's entries",
-        complexity: "O(N) where N is the number of entries returned",
+        summary: "List this node's most recent slow commands, newest first",
+        complexity: "O(M) for M entries returned",
         arguments: "[count:integer]",
         ..ROW
     },
@@ -64,7 +63,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
         since: "2.2.12",
-        summary: "Get the slow log's length",
+        summary: "Report how many slow commands this node has on record",
         ..ROW
     },
     Command {
@@ -74,8 +73,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.2.12",
-        summary: "Clear all entries from the slow log",
-        complexity: "O(N) where N is the number of entries in the slowlog",
+        summary: "Discard this node's record of slow commands",
+        complexity: "O(N) for N entries",
         ..ROW
     },
     Command { name: "slowlog|help", group: Group::Server, since: "6.2.0", ..HELP },
@@ -83,7 +82,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "latency",
         group: Group::Server,
         since: "2.8.13",
-        summary: "A container for latency diagnostics commands",
+        summary: "Inspect this node's latency spikes and per-command histograms",
         ..CONTAINER
     },
     Command {
@@ -93,7 +92,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Return the latest latency samples for all events.",
+        summary: "Show the most recent and the worst spike of each event type",
         ..ROW
     },
     Command {
@@ -103,7 +102,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Return timestamp-latency samples for the event.",
+        summary: "List up to 160 recent spikes of one event type, oldest first",
         arguments: "event",
         ..ROW
     },
@@ -114,7 +113,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:agg_sum"],
         since: "2.8.13",
-        summary: "Reset latency data for one or more events.",
+        summary: "Discard the recorded spikes of the named event types, or of all",
         arguments: "[event...]",
         ..ROW
     },
@@ -125,7 +124,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Return a human readable latency analysis report.",
+        summary: "Summarize the recorded spikes in prose, and suggest what to check",
         ..ROW
     },
     Command {
@@ -135,7 +134,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "2.8.13",
-        summary: "Return a latency graph for the event.",
+        summary: "Plot the recent spikes of one event type as text",
         arguments: "event",
         ..ROW
     },
@@ -146,16 +145,10 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"],
         since: "7.0.0",
-        summary: "Return the cumulative distribution of latencies of a subset of commands or all.",
-        complexity: "O(N) where N is the number of commands with latency information being retrieved.",
+        summary: "Count the calls of each command in power-of-two duration buckets",
+        complexity: "O(C) for C commands in the command table",
         arguments: "[command...]",
         ..ROW
     },
-    Command {
-        name: "latency|help",
-        group: Group::Server,
-        since: "2.8.13",
-        summary: "Show helpful text about the different subcommands.",
-        ..HELP
-    },
+    Command { name: "latency|help", group: Group::Server, since: "2.8.13", ..HELP },
 ];

@@ -16,8 +16,8 @@ pub(super) const ROWS: &[Command] = &[
         name: "subscribe",
         run: Run::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, Kind::Channel))),
         since: "2.0.0",
-        summary: "Listens for messages published to channels.",
-        complexity: "O(N) where N is the number of channels to subscribe to.",
+        summary: "Start receiving what any client of the cluster publishes on these channels",
+        complexity: "O(M) for M channels",
         arguments: "channel...",
         ..SUBSCRIBE
     },
@@ -26,8 +26,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, Kind::Channel))),
         arity: -1,
         since: "2.0.0",
-        summary: "Stops listening to messages posted to channels.",
-        complexity: "O(N) where N is the number of channels to unsubscribe.",
+        summary: "Cancel the named SUBSCRIBE subscriptions, or all of them",
+        complexity: "O(M) for M channels",
         arguments: "[channel...]",
         ..SUBSCRIBE
     },
@@ -35,8 +35,8 @@ pub(super) const ROWS: &[Command] = &[
         name: "psubscribe",
         run: Run::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, Kind::Pattern))),
         since: "2.0.0",
-        summary: "Listens for messages published to channels that match one or more patterns.",
-        complexity: "O(N) where N is the number of patterns to subscribe to.",
+        summary: "Like SUBSCRIBE, for every channel whose name fits a glob",
+        complexity: "O(M) for M patterns",
         arguments: "pattern...",
         ..SUBSCRIBE
     },
@@ -45,8 +45,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, Kind::Pattern))),
         arity: -1,
         since: "2.0.0",
-        summary: "Stops listening to messages published to channels that match one or more patterns.",
-        complexity: "O(N) where N is the number of patterns to unsubscribe.",
+        summary: "Cancel the named PSUBSCRIBE subscriptions, or all of them",
+        complexity: "O(M) for M patterns",
         arguments: "[pattern...]",
         ..SUBSCRIBE
     },
@@ -57,8 +57,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 3,
         flags: flags("pubsub loading stale fast"),
         since: "2.0.0",
-        summary: "Posts a message to a channel.",
-        complexity: "O(N+M) where N is the number of clients subscribed to the receiving channel and M is the total number of subscribed patterns (by any client).",
+        summary: "Deliver a payload to a channel's subscribers on all nodes, and report how many there are",
+        complexity: "O(S + P) for S subscribers of the channel and P patterns in the cluster",
         arguments: "channel message",
         ..ROW
     },
@@ -66,7 +66,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "pubsub",
         group: Group::PubSub,
         since: "2.8.0",
-        summary: "A container for Pub/Sub commands.",
+        summary: "Inspect the subscriptions of the whole cluster",
         ..CONTAINER
     },
     Command {
@@ -74,8 +74,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::channels(cx, args, Kind::Channel))),
         arity: -2,
         since: "2.8.0",
-        summary: "Returns the active channels.",
-        complexity: "O(N) where N is the number of active channels, and assuming constant time pattern matching (relatively short channels and patterns)",
+        summary: "Name the channels that have a subscriber on any node, optionally filtered by a glob",
+        complexity: "O(N) for N channels in the cluster",
         arguments: "[pattern]",
         ..ROW
     },
@@ -84,8 +84,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::AtOnce(|cx, _| Ok(pubsub::numpat(cx))),
         arity: 2,
         since: "2.8.0",
-        summary: "Returns a count of unique pattern subscriptions.",
-        complexity: "O(N) where N is the number of patterns",
+        summary: "Report how many distinct patterns the cluster's clients subscribe to",
+        complexity: "O(P) for P patterns in the cluster",
         ..ROW
     },
     Command {
@@ -93,8 +93,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, Kind::Channel))),
         arity: -2,
         since: "2.8.0",
-        summary: "Returns a count of subscribers to channels.",
-        complexity: "O(N) for the NUMSUB subcommand, where N is the number of requested channels",
+        summary: "For each named channel, report how many clients of the cluster subscribe to it",
+        complexity: "O(M) for M channels",
         arguments: "[channel...]",
         ..ROW
     },
@@ -103,8 +103,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::channels(cx, args, Kind::Shard))),
         arity: -2,
         since: "7.0.0",
-        summary: "Returns the active shard channels.",
-        complexity: "O(N) where N is the number of active shard channels, and assuming constant time pattern matching (relatively short shard channels).",
+        summary: "Like PUBSUB CHANNELS, for SSUBSCRIBE subscriptions",
+        complexity: "O(N) for N shard channels in the cluster",
         arguments: "[pattern]",
         ..ROW
     },
@@ -113,8 +113,8 @@ pub(super) const ROWS: &[Command] = &[
         run: Run::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, Kind::Shard))),
         arity: -2,
         since: "7.0.0",
-        summary: "Returns the count of subscribers of shard channels.",
-        complexity: "O(N) for the SHARDNUMSUB subcommand, where N is the number of requested shard channels",
+        summary: "Like PUBSUB NUMSUB, for SSUBSCRIBE subscriptions",
+        complexity: "O(M) for M shard channels",
         arguments: "[shardchannel...]",
         ..ROW
     },
@@ -125,8 +125,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[keys(1, -1, 1, "not_key")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Listens for messages published to shard channels.",
-        complexity: "O(N) where N is the number of shard channels to subscribe to.",
+        summary: "Start receiving what SPUBLISH sends; any node accepts any shard channel",
+        complexity: "O(M) for M shard channels",
         arguments: "shardchannel...",
         ..SUBSCRIBE
     },
@@ -137,8 +137,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[keys(1, -1, 1, "not_key")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Stops listening to messages posted to shard channels.",
-        complexity: "O(N) where N is the number of shard channels to unsubscribe.",
+        summary: "Cancel the named SSUBSCRIBE subscriptions, or all of them",
+        complexity: "O(M) for M shard channels",
         arguments: "[shardchannel...]",
         ..SUBSCRIBE
     },
@@ -151,8 +151,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[keys(1, 0, 1, "not_key")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Post a message to a shard channel",
-        complexity: "O(N) where N is the number of clients subscribed to the receiving shard channel.",
+        summary: "Deliver a payload to the SSUBSCRIBE clients on all nodes, and report how many there are",
+        complexity: "O(S) for S subscribers of the shard channel",
         arguments: "shardchannel message",
         ..ROW
     },

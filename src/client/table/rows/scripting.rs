@@ -15,8 +15,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_alone: true,
         since: "2.6.0",
-        summary: "Execute a Lua script server side",
-        complexity: "Depends on the script that is executed.",
+        summary: "Run Lua source code as one transaction, on any keys",
+        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
         ..ROW
     },
@@ -28,8 +28,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_alone: true,
         since: "2.6.0",
-        summary: "Execute a Lua script server side",
-        complexity: "Depends on the script that is executed.",
+        summary: "Like EVAL, for a known script that is identified by its SHA-1",
+        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
         ..ROW
     },
@@ -41,8 +41,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RO access")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Execute a read-only Lua script server side",
-        complexity: "Depends on the script that is executed.",
+        summary: "Like EVAL, but reject any write that the script attempts",
+        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
         ..ROW
     },
@@ -54,8 +54,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RO access")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Execute a read-only Lua script server side",
-        complexity: "Depends on the script that is executed.",
+        summary: "Like EVALSHA, but reject any write that the script attempts",
+        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
         ..ROW
     },
@@ -67,8 +67,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Invoke a function",
-        complexity: "Depends on the function that is executed.",
+        summary: "Run Lua code from a loaded library as one transaction, on any keys",
+        complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
         ..ROW
     },
@@ -80,8 +80,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[counted_keys(2, "RO access")],
         is_alone: true,
         since: "7.0.0",
-        summary: "Invoke a read-only function",
-        complexity: "Depends on the function that is executed.",
+        summary: "Like FCALL, but only for functions that have the no-writes flag",
+        complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
         ..ROW
     },
@@ -89,7 +89,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "function",
         group: Group::Scripting,
         since: "7.0.0",
-        summary: "A container for function commands",
+        summary: "Manage the Lua libraries that FCALL uses",
         ..CONTAINER
     },
     Command {
@@ -99,8 +99,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "7.0.0",
-        summary: "Create a function with the given arguments (name, code, description)",
-        complexity: "O(1) (considering compilation time is redundant)",
+        summary: "Install a Lua library on all nodes, or replace one",
+        complexity: "O(B) for B bytes of source code, plus the time to run the library's top level",
         arguments: "[REPLACE] function-code",
         ..ROW
     },
@@ -111,7 +111,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "7.0.0",
-        summary: "Delete a function by name",
+        summary: "Uninstall one Lua library from all nodes",
+        complexity: "O(log N) for N libraries",
         arguments: "library-name",
         ..ROW
     },
@@ -122,8 +123,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "7.0.0",
-        summary: "Deleting all functions",
-        complexity: "O(N) where N is the number of functions deleted",
+        summary: "Uninstall every Lua library from all nodes",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..ROW
     },
@@ -134,8 +134,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "List information about all the functions",
-        complexity: "O(N) where N is the number of functions",
+        summary: "Show the installed libraries and what each registers, optionally with the source code",
+        complexity: "O(N) for N functions",
         arguments: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         ..ROW
     },
@@ -146,7 +146,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript allow_busy"),
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         since: "7.0.0",
-        summary: "Return information about the function currently running (name, description, duration)",
+        summary: "Show the longest-running script in the cluster, and count the libraries and functions",
+        complexity: "O(N + L) for N nodes and L libraries",
         ..ROW
     },
     Command {
@@ -156,7 +157,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript allow_busy"),
         tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
         since: "7.0.0",
-        summary: "Kill the function currently in execution.",
+        summary: "Same as SCRIPT KILL",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {
@@ -170,7 +172,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "script",
         group: Group::Scripting,
         since: "2.6.0",
-        summary: "A container for Lua scripts management commands",
+        summary: "Manage the Lua scripts that EVALSHA uses",
         ..CONTAINER
     },
     Command {
@@ -180,8 +182,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.6.0",
-        summary: "Load the specified Lua script into the script cache.",
-        complexity: "O(N) with N being the length in bytes of the script body.",
+        summary: "Make a script available to EVALSHA on all nodes, and reply with its SHA-1",
+        complexity: "O(B) for B bytes of source code",
         arguments: "script",
         ..ROW
     },
@@ -192,8 +194,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
         since: "2.6.0",
-        summary: "Check existence of scripts in the script cache.",
-        complexity: "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
+        summary: "For each SHA-1, reply 1 if EVALSHA would find it, and 0 otherwise",
+        complexity: "O(M) for M hashes",
         arguments: "sha1...",
         ..ROW
     },
@@ -204,8 +206,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.6.0",
-        summary: "Remove all the scripts from the script cache.",
-        complexity: "O(N) with N being the number of scripts in cache",
+        summary: "Unload every script on all nodes",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..ROW
     },
@@ -216,7 +217,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("noscript allow_busy"),
         tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
         since: "2.6.0",
-        summary: "Kill the script currently in execution.",
+        summary: "Abort all running scripts and functions in the cluster, and discard their writes",
+        complexity: "O(N) for N nodes",
         ..ROW
     },
     Command {

@@ -15,7 +15,7 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("dangerous"),
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         since: "1.0.0",
-        summary: "Get information and statistics about the server",
+        summary: "Report this node's state and counters by section; the keyspace section covers the whole cluster",
         arguments: "[section...]",
         ..ROW
     },
@@ -23,7 +23,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "config",
         group: Group::Server,
         since: "2.0.0",
-        summary: "A container for server configuration commands",
+        summary: "Read and change this node's settings",
         ..CONTAINER
     },
     Command {
@@ -32,8 +32,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "2.0.0",
-        summary: "Get the values of configuration parameters",
-        complexity: "O(N) when N is the number of configuration parameters provided",
+        summary: "Show the settings of this node whose names fit any of the globs",
+        complexity: "O(M * S) for M patterns and S settings",
         arguments: "parameter...",
         ..ROW
     },
@@ -44,8 +44,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.0.0",
-        summary: "Set configuration parameters to the given values",
-        complexity: "O(N) when N is the number of configuration parameters provided",
+        summary: "Change settings at runtime, on this node only",
+        complexity: "O(M) for M settings given",
         arguments: "setting:(parameter value)...",
         ..ROW
     },
@@ -56,7 +56,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.0.0",
-        summary: "Reset the stats returned by INFO",
+        summary: "Restart this node's INFO counters from zero",
         ..ROW
     },
     Command {
@@ -66,7 +66,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.8.0",
-        summary: "Rewrite the configuration file with the in memory configuration",
+        summary: "Save this node's current settings to its config file",
         ..ROW
     },
     Command { name: "config|help", group: Group::Server, since: "5.0.0", ..HELP },
@@ -78,7 +78,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("keyspace"),
         tips: &["request_policy:all_shards", "response_policy:agg_sum"],
         since: "1.0.0",
-        summary: "Return the number of keys in the selected database",
+        summary: "Report how many keys this database has in the whole cluster",
+        complexity: "O(N) for N nodes, which maintain their key counts in advance",
         ..ROW
     },
     Command {
@@ -88,7 +89,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("loading stale fast"),
         tips: &["nondeterministic_output"],
         since: "2.6.0",
-        summary: "Return the current server time",
+        summary: "Read this node's wall clock, as Unix seconds and microseconds",
         ..ROW
     },
     Command {
@@ -99,8 +100,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
-        summary: "Remove all keys from all databases",
-        complexity: "O(N) where N is the total number of keys in all databases",
+        summary: "Empty every database on all nodes by recording a flush version",
+        complexity: "O(1) in the number of keys; compaction frees their space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..ROW
     },
@@ -112,8 +113,8 @@ pub(super) const ROWS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "1.0.0",
-        summary: "Remove all keys from the current database",
-        complexity: "O(N) where N is the number of keys in the selected database",
+        summary: "Empty the selected database on all nodes by recording a flush version",
+        complexity: "O(1) in the number of keys; compaction frees their space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
         ..ROW
     },
@@ -123,8 +124,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "A container for debugging commands",
-        complexity: "Depends on subcommand.",
+        summary: "Reply with an error, because Gyre supports none of these subcommands",
         arguments: "subcommand [argument...]",
         ..ROW
     },

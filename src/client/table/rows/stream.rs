@@ -20,8 +20,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Appends a new entry to a stream",
-        complexity: "O(1) when adding a new entry, O(N) when trimming where N being the number of entries evicted.",
+        summary: "Write field-value pairs under an increasing ID, and optionally drop the oldest entries",
+        complexity: "O(log N) for N entries, plus O(M log N) for M entries trimmed",
         arguments: "key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...",
         ..ROW
     },
@@ -33,7 +33,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "5.0.0",
-        summary: "Return the number of entries in a stream",
+        summary: "Report a stream's entry count",
         arguments: "key",
         ..ROW
     },
@@ -45,8 +45,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Return a range of elements in a stream, with IDs matching the specified IDs interval",
-        complexity: "O(N) with N being the number of elements being returned. If N is constant (e.g. always asking for the first 10 elements with COUNT), you can consider it O(1).",
+        summary: "Read the entries between two IDs, oldest first",
+        complexity: "O(log N + M) for M entries returned, out of N",
         arguments: "key start end [COUNT count:integer]",
         ..ROW
     },
@@ -58,8 +58,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Return a range of elements in a stream, with IDs matching the specified IDs interval, in reverse order (from greater to smaller IDs) compared to XRANGE",
-        complexity: "O(N) with N being the number of elements returned. If N is constant (e.g. always asking for the first 10 elements with COUNT), you can consider it O(1).",
+        summary: "Read the entries between two IDs, newest first",
+        complexity: "O(log N + M) for M entries returned, out of N",
         arguments: "key end start [COUNT count:integer]",
         ..ROW
     },
@@ -70,8 +70,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly blocking movablekeys"),
         keys: &[half_behind("STREAMS", 1, "RO access")],
         since: "5.0.0",
-        summary: "Return never seen elements in multiple streams, with IDs greater than the ones reported by the caller for each stream",
-        complexity: "For each stream mentioned: O(N) with N being the number of elements being returned, it means that XREAD-ing with a fixed COUNT is O(1).",
+        summary: "Read what follows a given ID in each stream, optionally waiting for new entries",
+        complexity: "O(log N + M) per stream, for M entries returned, out of N",
         arguments: "[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)",
         ..ROW
     },
@@ -82,8 +82,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write blocking movablekeys"),
         keys: &[half_behind("STREAMS", 4, "RO access")],
         since: "5.0.0",
-        summary: "Return new entries from a stream using a consumer group, or access the history of the pending entries for a given consumer",
-        complexity: "For each stream mentioned: O(M) with M being the number of elements returned. If M is constant (e.g. always asking for the first 10 elements with COUNT), you can consider it O(1).",
+        summary: "Deliver a group's undelivered entries to one consumer, or reread those that it has not acknowledged",
+        complexity: "O(M log N) per stream, for M entries returned, out of N; rereading adds O(P) for the group's P pending entries",
         arguments: "GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)",
         ..ROW
     },
@@ -95,8 +95,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "5.0.0",
-        summary: "Removes the specified entries from the stream. Returns the number of items actually deleted, that may be different from the number of IDs passed in case certain IDs do not exist",
-        complexity: "O(1) for each single item to delete in the stream, regardless of the stream size.",
+        summary: "Drop entries by ID, and report how many of them existed",
+        complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key id...",
         ..ROW
     },
@@ -109,8 +109,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "5.0.0",
-        summary: "Trims the stream to (approximately if '~' is passed) a certain size",
-        complexity: "O(N), with N being the number of evicted entries.",
+        summary: "Drop the oldest entries, down to a maximum length or a minimum ID",
+        complexity: "O(M log N) for M entries removed, out of N",
         arguments: "key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])",
         ..ROW
     },
@@ -122,7 +122,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "An internal command for replicating stream values",
+        summary: "Overwrite a stream's last ID and its counters, for example after an import",
+        complexity: "O(log N) for N entries",
         arguments: "key last-id [ENTRIESADDED entries-added:integer] [MAXDELETEDID max-deleted-id]",
         ..ROW
     },
@@ -134,8 +135,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Marks a pending message as correctly processed, effectively removing it from the pending entries list of the consumer group",
-        complexity: "O(1) for each message ID processed.",
+        summary: "Confirm that entries were processed, so that the group no longer tracks them as pending",
+        complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key group id...",
         ..ROW
     },
@@ -147,8 +148,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Return information and entries from a stream consumer group pending entries list, that are messages fetched but never acknowledged",
-        complexity: "O(N) with N being the number of elements returned, or pending when just the summary is wanted.",
+        summary: "Summarize or list what a group has delivered and is still awaiting XACK for",
+        complexity: "O(log N + P) for N entries and P pending entries examined; the summary examines all of the group's",
         arguments: "key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]",
         ..ROW
     },
@@ -160,8 +161,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Changes (or acquires) ownership of a message in a consumer group, as if the message was delivered to the specified consumer",
-        complexity: "O(log N) with N being the number of messages in the PEL of the consumer group.",
+        summary: "Reassign the named pending entries to another consumer if they have been idle for long enough",
+        complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]",
         ..ROW
     },
@@ -173,8 +174,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "6.2.0",
-        summary: "Changes (or acquires) ownership of messages in a consumer group, as if the messages were delivered to the specified consumer",
-        complexity: "O(1) if COUNT is small.",
+        summary: "Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer",
+        complexity: "O(M log N) for a COUNT of M and N entries",
         arguments: "key group consumer min-idle-time start [COUNT count:integer] [JUSTID]",
         ..ROW
     },
@@ -182,7 +183,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "xgroup",
         group: Group::Stream,
         since: "5.0.0",
-        summary: "A container for consumer groups commands",
+        summary: "Manage a stream's consumer groups and their consumers",
         ..CONTAINER
     },
     Command {
@@ -192,7 +193,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
         since: "5.0.0",
-        summary: "Create a consumer group",
+        summary: "Register a group that will deliver the entries after a given ID",
+        complexity: "O(log N) for N entries",
         arguments: "key group id [MKSTREAM] [ENTRIESREAD entries-read:integer]",
         ..ROW
     },
@@ -203,7 +205,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Set a consumer group to an arbitrary last delivered ID value",
+        summary: "Rewind or advance the position from which a group delivers",
+        complexity: "O(log N) for N entries",
         arguments: "key group id [ENTRIESREAD entries-read:integer]",
         ..ROW
     },
@@ -214,8 +217,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW delete")],
         since: "5.0.0",
-        summary: "Destroy a consumer group",
-        complexity: "O(N) where N is the number of entries in the group's pending entries list (PEL).",
+        summary: "Drop a group together with its consumers and pending entries",
+        complexity: "O(P log N) for P pending entries and consumers of the group, and N entries",
         arguments: "key group",
         ..ROW
     },
@@ -226,7 +229,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
         since: "6.2.0",
-        summary: "Create a consumer in a consumer group",
+        summary: "Register a group member before its first read",
+        complexity: "O(log N) for N entries",
         arguments: "key group consumer",
         ..ROW
     },
@@ -237,7 +241,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW delete")],
         since: "5.0.0",
-        summary: "Delete a consumer from a consumer group",
+        summary: "Drop a group member, and report how many pending entries were dropped with it",
+        complexity: "O(P + M log N) for P pending entries of the group, M of the consumer, and N entries",
         arguments: "key group consumer",
         ..ROW
     },
@@ -252,7 +257,7 @@ pub(super) const ROWS: &[Command] = &[
         name: "xinfo",
         group: Group::Stream,
         since: "5.0.0",
-        summary: "A container for stream introspection commands",
+        summary: "Inspect a stream, its groups and their consumers",
         ..CONTAINER
     },
     Command {
@@ -262,7 +267,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Get information about a stream",
+        summary: "Show a stream's length, IDs and first and last entry; FULL adds entries, groups and consumers",
+        complexity: "O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned",
         arguments: "key [FULL full:([COUNT count:integer])]",
         ..ROW
     },
@@ -273,7 +279,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "List the consumer groups of a stream",
+        summary: "Show each group's position, lag, and numbers of consumers and pending entries",
+        complexity: "O(G log N + P) for G groups, N entries and P pending entries",
         arguments: "key",
         ..ROW
     },
@@ -285,7 +292,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "List the consumers in a consumer group",
+        summary: "Show the pending count and idle time of each member of a group",
+        complexity: "O(log N + P) for N entries, and P pending entries and consumers of the group",
         arguments: "key group",
         ..ROW
     },

@@ -17,7 +17,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Get the value of a key",
+        summary: "Read a string at the connection's consistency level; the reply is nil if the key is missing",
         arguments: "key",
         ..ROW
     },
@@ -29,7 +29,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
         since: "1.0.0",
-        summary: "Set the string value of a key",
+        summary: "Write a string, replacing whatever the key holds; options add a condition or an expiry",
         arguments: "key value [condition:<NX|XX>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]",
         ..ROW
     },
@@ -40,8 +40,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "OW insert")],
         since: "1.0.0",
-        summary: "Set the value of a key, only if the key does not exist",
-        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET` with the `NX` argument" }),
+        summary: "Create a string, but never overwrite an existing key; reply 1 if it was written",
+        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... NX`" }),
         arguments: "key value",
         ..ROW
     },
@@ -52,8 +52,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],
         since: "2.0.0",
-        summary: "Set the value and expiration of a key",
-        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET` with the `EX` argument" }),
+        summary: "Write a string that expires after a number of seconds",
+        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... EX`" }),
         arguments: "key seconds:integer value",
         ..ROW
     },
@@ -64,8 +64,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],
         since: "2.6.0",
-        summary: "Set the value and expiration in milliseconds of a key",
-        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET` with the `PX` argument" }),
+        summary: "Write a string that expires after a number of milliseconds",
+        deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... PX`" }),
         arguments: "key milliseconds:integer value",
         ..ROW
     },
@@ -76,8 +76,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Set the string value of a key and return its old value",
-        deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`SET` with the `!GET` argument" }),
+        summary: "Swap in a new string atomically, and reply with the one that it replaced",
+        deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`SET ... GET`" }),
         arguments: "key value",
         ..ROW
     },
@@ -88,7 +88,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "6.2.0",
-        summary: "Get the value of a key and delete the key",
+        summary: "Consume a string: read it and remove it in one atomic step",
         arguments: "key",
         ..ROW
     },
@@ -99,7 +99,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "6.2.0",
-        summary: "Get the value of a key and optionally set its expiration",
+        summary: "Read a string, and in the same step change or cancel its expiry",
         arguments: "key [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|PERSIST>]",
         ..ROW
     },
@@ -111,8 +111,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard"],
         keys: &[keys(1, -1, 1, "RO access")],
         since: "1.0.0",
-        summary: "Get the values of all the given keys",
-        complexity: "O(N) where N is the number of keys to retrieve.",
+        summary: "Read several strings, each separately rather than from one snapshot",
+        complexity: "O(K) for K keys",
         arguments: "key...",
         ..ROW
     },
@@ -124,8 +124,8 @@ pub(super) const ROWS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
         keys: &[keys(1, -1, 2, "OW update")],
         since: "1.0.1",
-        summary: "Set multiple keys to multiple values",
-        complexity: "O(N) where N is the number of keys to set.",
+        summary: "Write several strings in one transaction, whichever nodes store them",
+        complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
         ..ROW
     },
@@ -136,8 +136,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, -1, 2, "OW insert")],
         since: "1.0.1",
-        summary: "Set multiple keys to multiple values, only if none of the keys exist",
-        complexity: "O(N) where N is the number of keys to set.",
+        summary: "Like MSET, but write nothing if any of the names is taken",
+        complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
         ..ROW
     },
@@ -148,8 +148,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.0.0",
-        summary: "Append a value to a key",
-        complexity: "O(1). The amortized time complexity is O(1) assuming the appended value is small and the already present value is of any size, since the dynamic string library used by Redis will double the free space available on every reallocation.",
+        summary: "Extend a string at its end, and report its new length",
+        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
         arguments: "key value",
         ..ROW
     },
@@ -160,7 +160,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "2.2.0",
-        summary: "Get the length of the value stored in a key",
+        summary: "Report how many bytes a string has",
         arguments: "key",
         ..ROW
     },
@@ -171,8 +171,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.2.0",
-        summary: "Overwrite part of a string at key starting at the specified offset",
-        complexity: "O(1), not counting the time taken to copy the new string in place. Usually, this string is very small so the amortized complexity is O(1). Otherwise, complexity is O(M) with M being the length of the value argument.",
+        summary: "Write bytes into a string from an offset on, padding it with zeros as needed",
+        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
         arguments: "key offset:integer value",
         ..ROW
     },
@@ -183,8 +183,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.4.0",
-        summary: "Get a substring of the string stored at a key",
-        complexity: "O(N) where N is the length of the returned string. The complexity is ultimately determined by the returned length, but because creating a substring from an existing string is very cheap, it can be considered O(1) for small strings.",
+        summary: "Read the bytes between two offsets, inclusive; negative offsets count from the end",
+        complexity: "O(B) for B bytes returned",
         arguments: "key start:integer end:integer",
         ..ROW
     },
@@ -195,8 +195,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Get a substring of the string stored at a key",
-        complexity: "O(N) where N is the length of the returned string. The complexity is ultimately determined by the returned length, but because creating a substring from an existing string is very cheap, it can be considered O(1) for small strings.",
+        summary: "Same as GETRANGE",
+        complexity: "O(B) for B bytes returned",
         deprecated: Some(Deprecation { since: "2.0.0", replaced_by: "`GETRANGE`" }),
         arguments: "key start:integer end:integer",
         ..ROW
@@ -208,8 +208,8 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 1, 1, "RO access")],
         since: "7.0.0",
-        summary: "Find longest common substring",
-        complexity: "O(N*M) where N and M are the lengths of s1 and s2, respectively",
+        summary: "Compare two strings, and report the longest subsequence that they share, its length or its positions",
+        complexity: "O(A * B) for strings of A and B bytes",
         arguments: "key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]",
         ..ROW
     },
@@ -221,7 +221,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Increment the integer value of a key by one",
+        summary: "Add 1 to a counter; increments on both sides of a network partition all count",
         arguments: "key",
         ..ROW
     },
@@ -233,7 +233,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Increment the integer value of a key by the given amount",
+        summary: "Add a signed integer to a counter; increments on both sides of a network partition all count",
         arguments: "key increment:integer",
         ..ROW
     },
@@ -245,7 +245,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Decrement the integer value of a key by one",
+        summary: "Subtract 1 from a counter; decrements on both sides of a network partition all count",
         arguments: "key",
         ..ROW
     },
@@ -257,7 +257,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
-        summary: "Decrement the integer value of a key by the given number",
+        summary: "Subtract a signed integer from a counter; decrements on both sides of a network partition all count",
         arguments: "key decrement:integer",
         ..ROW
     },
@@ -268,7 +268,7 @@ pub(super) const ROWS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.6.0",
-        summary: "Increment the float value of a key by the given amount",
+        summary: "Add a decimal number to a numeric string, and reply with the sum",
         arguments: "key increment:double",
         ..ROW
     },

@@ -14,7 +14,7 @@ pub(super) const ROWS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale fast allow_busy"),
         since: "1.2.0",
-        summary: "Mark the start of a transaction block",
+        summary: "Queue the commands that follow, until EXEC or DISCARD",
         ..ROW
     },
     Command {
@@ -23,8 +23,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale skip_slowlog"),
         since: "1.2.0",
-        summary: "Execute all commands issued after MULTI",
-        complexity: "Depends on commands in the transaction",
+        summary: "Commit the queued commands atomically, whichever nodes store their keys",
+        complexity: "That of the queued commands, plus O(K^2) for K keys; conflicts cause retries",
         ..ROW
     },
     Command {
@@ -33,8 +33,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale fast allow_busy"),
         since: "2.0.0",
-        summary: "Discard all commands issued after MULTI",
-        complexity: "O(N), when N is the number of queued commands",
+        summary: "Drop the queued commands, and stop watching keys",
+        complexity: "O(M) for M queued commands",
         ..ROW
     },
     Command {
@@ -45,8 +45,8 @@ pub(super) const ROWS: &[Command] = &[
         keys: &[keys(1, -1, 1, "RO")],
         is_alone: true,
         since: "2.2.0",
-        summary: "Watch the given keys to determine execution of the MULTI/EXEC block",
-        complexity: "O(1) for every key.",
+        summary: "Make the next EXEC abort if any of these keys changes in the meantime",
+        complexity: "O(K) for K keys",
         arguments: "key...",
         ..ROW
     },
@@ -56,7 +56,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: 1,
         flags: flags("noscript loading stale fast allow_busy"),
         since: "2.2.0",
-        summary: "Forget about all watched keys",
+        summary: "Cancel every WATCH of this connection",
+        complexity: "O(K) for K watched keys",
         ..ROW
     },
 ];
