@@ -37,7 +37,7 @@ def main():
 def the_secret_changes(binary, directory):
     """After each restart both nodes have links to each other; in the end the old secret opens nothing."""
     with GyreCluster(binary, 2, [*FLAGS, "--cluster-secret", "old"]) as cluster:
-        for secret, *also in (["old", "--cluster-secret-also", "new"], ["new", "--cluster-secret-also", "old"], ["new"]):
+        for secret, *also in (["old", "--cluster-secret-secondary", "new"], ["new", "--cluster-secret-secondary", "old"], ["new"]):
             cluster.extra = [*FLAGS, "--cluster-secret", secret, *also]
             restart(cluster, 0)
             restart(cluster, 1)

@@ -44,7 +44,7 @@ class Watched(GyreCluster):
     def start(self, index):
         [port] = free_ports(1)
         self.http[index] = f"127.0.0.1:{port}"
-        self.extra = ["--http-port", str(port), "--fill-rate", "100"]
+        self.extra = ["--http-port", str(port), "--streaming-rate", "100"]
         super().start(index)
 
     def call(self, index, *words):
@@ -129,7 +129,7 @@ def check_page(cluster, browser, screenshots):
     page.on("console", lambda message: message.type == "error" and errors.append(message.text))
     page.on("pageerror", lambda error: errors.append(error.message))
     page.goto(home)
-    expect(page.locator("#answering")).to_have_text("3 of 3 up")
+    expect(page.locator("#nodes-up")).to_have_text("3 of 3 up")
     expect(page.locator("#commands")).to_contain_text("hset")
     expect(page.locator("#hot")).to_contain_text(MARKUP)
 
@@ -159,14 +159,14 @@ def check_page(cluster, browser, screenshots):
     assert not errors and all(url.startswith(home) for url in asked), (errors, asked)
 
     cluster.kill(0)
-    expect(page.locator("#reason")).to_contain_text("does not answer")
+    expect(page.locator("#reason")).to_contain_text("does not respond")
     page.close()
 
 
 def check_login(cluster, browser):
     """The browser understands that it is to log in, and shows nothing to whoever cannot."""
     cluster.call(1, "CONFIG", "SET", "requirepass", "secret")
-    for password, text in [("guesses", "needs a user"), ("sees", cluster.addresses[1])]:
+    for password, text in [("guesses", "wrong user name or password"), ("sees", cluster.addresses[1])]:
         page = browser.new_page(http_credentials={"username": "watcher", "password": password})
         page.goto(f"http://{cluster.http[1]}/")
         expect(page.locator("body")).to_contain_text(text)

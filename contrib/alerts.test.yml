@@ -1,36 +1,36 @@
-# For `promtool test rules`: every alert fires for the node that is ill, and none for the one that is well.
+# For `promtool test rules`: every alert fires for the faulty node, and none for the healthy one.
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
     input_series:
-      - {series: 'up{instance="well", job="gyre"}', values: '1x30'}
-      - {series: 'up{instance="ill", job="gyre"}', values: '0x30'}
-      - {series: 'gyre_health{instance="well", state="unavailable"}', values: '0x30'}
-      - {series: 'gyre_health{instance="ill", state="unavailable"}', values: '1x30'}
-      - {series: 'gyre_peer_up{instance="well", peer="p"}', values: '1x30'}
-      - {series: 'gyre_peer_up{instance="ill", peer="p"}', values: '0x30'}
-      - {series: 'gyre_operations_total{instance="well", outcome="done"}', values: '0+1000x30'}
-      - {series: 'gyre_operations_total{instance="ill", outcome="done"}', values: '0+1000x30'}
-      - {series: 'gyre_operations_total{instance="well", outcome="timeout"}', values: '0+1x30'}
-      - {series: 'gyre_operations_total{instance="ill", outcome="timeout"}', values: '0+50x30'}
-      - {series: 'gyre_disk_reserve_bytes{instance="well"}', values: '100x30'}
-      - {series: 'gyre_disk_reserve_bytes{instance="ill"}', values: '100x30'}
-      - {series: 'gyre_disk_free_bytes{instance="well"}', values: '201x30'}
-      - {series: 'gyre_disk_free_bytes{instance="ill"}', values: '199x30'}
-      - {series: 'gyre_disk_full{instance="well"}', values: '0x30'}
-      - {series: 'gyre_disk_full{instance="ill"}', values: '1x30'}
-      - {series: 'gyre_damage_errors_total{instance="well"}', values: '3x30'}
-      - {series: 'gyre_damage_errors_total{instance="ill"}', values: '0+1x30'}
-      - {series: 'gyre_clock_agreed{instance="well"}', values: '1x30'}
-      - {series: 'gyre_clock_agreed{instance="ill"}', values: '0x30'}
-      - {series: 'gyre_repair_oldest_unverified_seconds{instance="well"}', values: '600x30'}
-      - {series: 'gyre_repair_oldest_unverified_seconds{instance="ill"}', values: '30000x30'}
-      - {series: 'gyre_hints_total{instance="well", event="dropped"}', values: '3x30'}
-      - {series: 'gyre_hints_total{instance="ill", event="dropped"}', values: '0+1x30'}
-      - {series: 'gyre_siblings_merged_total{instance="well"}', values: '3x30'}
-      - {series: 'gyre_siblings_merged_total{instance="ill"}', values: '0+1x30'}
+      - {series: 'up{instance="healthy", job="gyre"}', values: '1x30'}
+      - {series: 'up{instance="faulty", job="gyre"}', values: '0x30'}
+      - {series: 'gyre_health{instance="healthy", state="unavailable"}', values: '0x30'}
+      - {series: 'gyre_health{instance="faulty", state="unavailable"}', values: '1x30'}
+      - {series: 'gyre_peer_up{instance="healthy", peer="p"}', values: '1x30'}
+      - {series: 'gyre_peer_up{instance="faulty", peer="p"}', values: '0x30'}
+      - {series: 'gyre_operations_total{instance="healthy", outcome="done"}', values: '0+1000x30'}
+      - {series: 'gyre_operations_total{instance="faulty", outcome="done"}', values: '0+1000x30'}
+      - {series: 'gyre_operations_total{instance="healthy", outcome="timeout"}', values: '0+1x30'}
+      - {series: 'gyre_operations_total{instance="faulty", outcome="timeout"}', values: '0+50x30'}
+      - {series: 'gyre_disk_reserve_bytes{instance="healthy"}', values: '100x30'}
+      - {series: 'gyre_disk_reserve_bytes{instance="faulty"}', values: '100x30'}
+      - {series: 'gyre_disk_free_bytes{instance="healthy"}', values: '201x30'}
+      - {series: 'gyre_disk_free_bytes{instance="faulty"}', values: '199x30'}
+      - {series: 'gyre_disk_full{instance="healthy"}', values: '0x30'}
+      - {series: 'gyre_disk_full{instance="faulty"}', values: '1x30'}
+      - {series: 'gyre_corruption_errors_total{instance="healthy"}', values: '3x30'}
+      - {series: 'gyre_corruption_errors_total{instance="faulty"}', values: '0+1x30'}
+      - {series: 'gyre_clock_trusted{instance="healthy"}', values: '1x30'}
+      - {series: 'gyre_clock_trusted{instance="faulty"}', values: '0x30'}
+      - {series: 'gyre_repair_age_seconds{instance="healthy"}', values: '600x30'}
+      - {series: 'gyre_repair_age_seconds{instance="faulty"}', values: '30000x30'}
+      - {series: 'gyre_hints_total{instance="healthy", event="dropped"}', values: '3x30'}
+      - {series: 'gyre_hints_total{instance="faulty", event="dropped"}', values: '0+1x30'}
+      - {series: 'gyre_sibling_limit_exceeded_total{instance="healthy"}', values: '3x30'}
+      - {series: 'gyre_sibling_limit_exceeded_total{instance="faulty"}', values: '0+1x30'}
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - {labels: '{instance="ill"}', value: 11}
+          - {labels: '{instance="faulty"}', value: 11}

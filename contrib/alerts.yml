@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: see docs/watching.md. The first expects the job to be named gyre.
+# Prometheus alerting rules; see docs/watching.md. GyreNodeDown expects the scrape job to be named gyre.
 groups:
   - name: gyre
     rules:
@@ -7,8 +7,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Start it. After tombstone-grace it would come back empty.
+          summary: "{{ $labels.instance }} is not responding to scrapes"
+          description: Restart the node. If it stays down for longer than tombstone-grace, it must rejoin empty.
 
       - alert: GyreUnhealthy
         expr: gyre_health{state!="ok"} == 1
@@ -16,74 +16,74 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is {{ $labels.state }}"
-          description: gyre status says why.
+          description: Run gyre status to see the reason.
 
       - alert: GyrePeerDown
         expr: count without (peer) (gyre_peer_up == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not reach {{ $value }} of its peers"
-          description: gyre status names them. If they run, look at the network.
+          summary: "{{ $labels.instance }} cannot reach {{ $value }} of its peers"
+          description: Run gyre status to see which peers. If they are running, check the network.
 
-      - alert: GyreOperationsFail
+      - alert: GyreOperationsFailing
         expr: sum without (operation, consistency, outcome) (rate(gyre_operations_total{outcome!="done"}[5m]))
           / sum without (operation, consistency, outcome) (rate(gyre_operations_total[5m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its operations"
-          description: Replicas are down, slow or overloaded. See gyre top.
+          summary: "{{ $value | humanizePercentage }} of the operations on {{ $labels.instance }} are failing"
+          description: Replicas are down, slow or overloaded. Run gyre top to find them.
 
       - alert: GyreDiskLow
         expr: gyre_disk_free_bytes < 2 * gyre_disk_reserve_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left"
-          description: Make room. Below the reserve the node takes no writes.
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
+          description: Free disk space. Below disk-reserve, the node rejects writes.
 
       - alert: GyreDiskFull
         expr: gyre_disk_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no writes"
-          description: Make room on its disk.
+          summary: "{{ $labels.instance }} is rejecting writes because its disk is full"
+          description: Free disk space, or enlarge the volume.
 
-      - alert: GyreDiskDamaged
-        expr: increase(gyre_damage_errors_total[1h]) > 0
+      - alert: GyreDataCorruption
+        expr: increase(gyre_corruption_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has read damaged blocks"
-          description: The node mends itself. Replace the disk.
+          summary: "{{ $labels.instance }} has read corrupted blocks"
+          description: The node salvages its store and repairs it from other replicas automatically. Replace the disk.
 
-      - alert: GyreClockWrong
-        expr: gyre_clock_agreed == 0
+      - alert: GyreClockUntrusted
+        expr: gyre_clock_trusted == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not go by its own clock"
-          description: Set the clock right.
+          summary: "{{ $labels.instance }} does not trust its own wall clock"
+          description: Correct the machine's clock, and check NTP. See docs/clocks.md.
 
       - alert: GyreRepairBehind
-        expr: gyre_repair_oldest_unverified_seconds > 6 * 3600
+        expr: gyre_repair_age_seconds > 6 * 3600
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has slots that were not compared for {{ $value | humanizeDuration }}"
-          description: See whom gyre repair status names.
+          summary: "{{ $labels.instance }} has slots that have not been repaired for {{ $value | humanizeDuration }}"
+          description: Anti-entropy is not completing. Check the peer that gyre repair status names.
 
       - alert: GyreHintsDropped
         expr: increase(gyre_hints_total{event="dropped"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops hints"
-          description: Start the node that is down. Repair gives it what it has missed.
+          summary: "{{ $labels.instance }} is dropping hints"
+          description: Restart the node that is down. Anti-entropy will deliver the writes that it has missed.
 
-      - alert: GyreSiblingsMerged
-        expr: increase(gyre_siblings_merged_total[15m]) > 0
+      - alert: GyreSiblingLimitExceeded
+        expr: increase(gyre_sibling_limit_exceeded_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops concurrent values"
-          description: Writers with contexts do not merge. See docs/siblings.md.
+          summary: "{{ $labels.instance }} is dropping siblings (concurrently written values)"
+          description: Clients write with VC.SET but do not merge the siblings. Fix the application. See docs/siblings.md.

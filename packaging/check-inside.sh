@@ -21,7 +21,7 @@ dpkg -i gyre_*-1_*.deb
 [ "$(unit ActiveState)" = inactive ]
 [ "$(stat -c '%U %a' /etc/gyre/gyre.toml)" = 'gyre 640' ]
 systemd-analyze verify gyre.service
-man gyre-restore | grep revive
+man gyre-restore | grep resurrection
 bash -c '. /usr/share/bash-completion/completions/gyre.bash && complete -p gyre'
 systemctl enable --now gyre
 gyre status

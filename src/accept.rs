@@ -72,7 +72,7 @@ pub fn start(
     Ok(())
 }
 
-/// Distributes client connections round-robin among the workers, after a TLS handshake if `greeter` is set.
+/// Distributes client connections round-robin among the workers, after a TLS handshake if `handshaker` is set.
 fn accept_clients(
     node: &Arc<Node>,
     shared: &Arc<Shared>,
@@ -131,7 +131,7 @@ fn accept_http(
     Ok(())
 }
 
-/// Accepts peer connections. Each one holds a weak reference to `unproven` until its handshakes complete, so
+/// Accepts peer connections. Each one holds a weak reference to `unauthenticated` until its handshakes complete, so
 /// the weak count is the number of unauthenticated connections across all peer listeners.
 fn accept_peers(
     node: &Arc<Node>,
@@ -151,7 +151,7 @@ fn accept_peers(
     Ok(())
 }
 
-/// Passes `stream` to `hand_over`, after a TLS handshake if `greeter` is set.
+/// Passes `stream` to `hand_off`, after a TLS handshake if `handshaker` is set.
 fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(Moving) + Send + 'static) {
     match greeter {
         None => hand_over(Moving::Plain(stream)),
@@ -159,7 +159,7 @@ fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(M
     }
 }
 
-/// Returns a callback that moves a connection to `worker` and calls `take` there.
+/// Returns a callback that moves a connection to `worker` and calls `on_connection` there.
 fn to_worker(
     node: &Arc<Node>,
     worker: usize,

@@ -31,10 +31,9 @@ pub enum StartError {
     },
     /// The store has corruption that the node can neither salvage online nor tolerate.
     #[error(
-        "{what}\n\
-         If other nodes hold replicas of what this one holds, move {dir} away and start this node with the same settings \
-         and `--node-id` (`gyre status` of another node shows it): they give it back what it held. Else put back a copy of \
-         the directory.",
+        "{what}\nIf other nodes have replicas of this node's data, move {dir} away and start this node with the same settings and \
+         `--node-id` (see `gyre status` on another node): it then restores its data from them. Otherwise, restore the directory \
+         from a copy.",
         dir = dir.display()
     )]
     Damaged {

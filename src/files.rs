@@ -19,7 +19,7 @@ pub struct Shares {
     pub tables: usize,
 }
 
-/// Divides `files` descriptors. Clients get up to `wanted`, after the reserves. HTTP connections get [a
+/// Divides `files` descriptors. Clients get up to `maxclients`, after the reserves. HTTP connections get [a
 /// fraction](http_part) of that number, and the store gets the rest.
 pub fn share(files: usize, wanted: usize) -> Shares {
     let free = files.saturating_sub(OTHERS + TABLES_MIN);

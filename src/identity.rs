@@ -4,7 +4,7 @@
 //! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
 //! another process has run as this node since the copy was made. This process then moves to a higher
 //! incarnation, and serves no replica reads until anti-entropy has completed ([`Identity::succeed`]).
-//! Identity fencing by the peers ensures that the other process has exited (see `seat` in
+//! Identity fencing by the peers ensures that the other process has exited (see `fencing` in
 //! [`crate::worker::links`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,11 +41,11 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `wanted`, or a
+    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `configured`, or a
     /// random one.
     ///
     /// # Errors
-    /// [`StartError`] if the store belongs to a node other than `wanted`, or cannot be read or written.
+    /// [`StartError`] if the store belongs to a node other than `configured`, or cannot be read or written.
     pub fn begin(store: &Store, wanted: Option<NodeId>) -> Result<Identity, StartError> {
         let node = node_id(store, wanted)?;
         let damaged = |_| damaged(META_INCARNATION);
@@ -123,7 +123,7 @@ pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     let users = store.meta_get(META_USERS)?;
     let users = users.as_deref().map(|users| (META_USERS, users));
     store.meta_keep(&Vec::from_iter([(META_NEW_CLUSTER, name.as_bytes())].into_iter().chain(users)))?;
-    tracing::warn!(name, "this data directory has left its cluster and begins one of its own, as a new node");
+    tracing::warn!(name, "detached the data directory from its cluster: this node bootstraps a new cluster under a new node ID");
     Ok(())
 }
 
@@ -166,5 +166,5 @@ fn node_id(store: &Store, wanted: Option<NodeId>) -> Result<NodeId, StartError> 
 }
 
 fn damaged(name: &str) -> StartError {
-    StartError::Identity { what: format!("the stored document `{name}` is damaged") }
+    StartError::Identity { what: format!("the stored metadata record `{name}` is corrupt") }
 }

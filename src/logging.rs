@@ -47,7 +47,7 @@ pub fn set_level(level: LogLevel) {
 /// Makes a panic on any thread log its cause and abort the process.
 ///
 /// A panic means that an invariant is broken. If only its task ended, the locks and queues that the task holds would
-/// block other requests while the node reports healthy. The other replicas take over from a node that has ended.
+/// block other requests while the node reports healthy. The other replicas take over from a node that has exited.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();

@@ -56,7 +56,7 @@ pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
 fn begin_anew() -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
-    format!("this node must be started again, to rejoin empty: {error}")
+    format!("cannot re-execute the process; restart this node so that it can rejoin empty: {error}")
 }
 
 /// Runs a node until SIGTERM or SIGINT. With `has_new_cluster`, the data directory is a copy from which to
@@ -110,15 +110,15 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     // Report readiness before the cluster has bootstrapped. Otherwise a tool that starts nodes one at a time
     // would wait forever.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "cannot tell systemd that the node has started");
+        tracing::warn!(%error, "cannot notify systemd that the node has started");
     }
     for signal in signals.forever() {
         if signal != SIGHUP {
-            tracing::info!(signal, "stopping: no new connections, commands under way may end");
+            tracing::info!(signal, "stopping: accepting no new connections, and waiting for commands in progress");
             break;
         }
         // The terminal that started the node was closed.
-        tracing::info!("SIGHUP: the node goes on");
+        tracing::info!("ignoring SIGHUP");
     }
     node.stopping.store(true, Ordering::Release);
     // Announce the shutdown, so that peers send no new requests. Requests already received are still
@@ -136,9 +136,9 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
         return Ok(Ended::Rejoining);
     }
     match node.store.sync() {
-        Ok(()) => tracing::info!("stopped; everything acknowledged is on disk"),
+        Ok(()) => tracing::info!("stopped; all acknowledged writes are on disk"),
         Err(StorageError::Full { .. }) => {
-            tracing::warn!("stopped; the disk was too full to sync what was written last");
+            tracing::warn!("stopped; the latest writes could not be synced because the disk is full");
         }
         Err(error) => return Err(error.into()),
     }
@@ -156,7 +156,7 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartError> {
         (_, None) => Ok(Vec::new()),
         (Some(_), Some(port)) => net::listen(&config.bind, port, SETTING),
         (None, Some(port)) => Ok(net::listen(&IpAddr::from(Ipv4Addr::LOCALHOST).into(), port, SETTING)
-            .inspect_err(|error| tracing::warn!(%error, "HTTP is not served; give another http-port"))
+            .inspect_err(|error| tracing::warn!(%error, "HTTP is disabled because its default port is unavailable; set http-port"))
             .unwrap_or_default()),
     }
 }

@@ -147,7 +147,7 @@ impl Files {
     }
 }
 
-#[expect(deprecated, reason = "the other provider has post-quantum key exchange, but needs more to be built")]
+#[expect(deprecated, reason = "the alternative provider has post-quantum key exchange, but more build dependencies")]
 fn cryptography() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -155,7 +155,7 @@ fn cryptography() -> Arc<CryptoProvider> {
 /// The remedy for an error that OpenSSL's defaults commonly cause.
 fn hint(error: &Error) -> &'static str {
     if error.to_string().contains("UnsupportedCertVersion") {
-        " (it must be of X.509 version 3: `openssl x509 -req` makes these with -extfile)"
+        " (the certificate must be X.509 version 3; pass -extfile to `openssl x509 -req`)"
     } else {
         ""
     }

@@ -1,5 +1,5 @@
 //! The messages that the setup script prints on a fresh machine.
-#![allow(clippy::unwrap_used, reason = "what does not hold fails the test")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::env;
 use std::fs::{self, Permissions};

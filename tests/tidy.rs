@@ -1,4 +1,4 @@
-//! Project rules that neither Cargo nor clippy can check. Each violation is reported as `file:line: what`.
+//! Project rules that neither Cargo nor clippy can check. Each violation is reported as `file:line: message`.
 //!
 //! - The cores (`protocol`, `storage` except for RocksDB, `cluster`) receive the time and all other inputs
 //!   from their caller. They use no task, socket, thread, clock, file, environment, randomness or printing.
@@ -7,7 +7,7 @@
 //!   `cluster/`.
 //! - Every file starts with a module doc, has one concern (at most 600 lines), and contains no marker of
 //!   unfinished work.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a breach or a bad checkout fails the test")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a violation or a bad checkout fails the test")]
 
 use std::collections::BTreeSet;
 use std::env;
@@ -48,25 +48,25 @@ const LONG_FILES: &[(&str, &str)] = &[];
 
 /// Identifiers that a core must not use in any position.
 const FORBIDDEN_NAMES: &[(&str, &str)] = &[
-    ("tokio", "a core knows no tasks"),
-    ("Instant", "a core is told the time"),
-    ("SystemTime", "a core is told the time"),
-    ("rand", "a core is given its randomness"),
-    ("getrandom", "a core is given its randomness"),
-    ("RandomState", "a core is given its randomness"),
-    ("println", "a core does not print"),
-    ("eprintln", "a core does not print"),
-    ("print", "a core does not print"),
-    ("eprint", "a core does not print"),
-    ("dbg", "a core does not print"),
+    ("tokio", "a core must not use async tasks"),
+    ("Instant", "a core must receive the time as an argument"),
+    ("SystemTime", "a core must receive the time as an argument"),
+    ("rand", "a core must receive randomness from its caller"),
+    ("getrandom", "a core must receive randomness from its caller"),
+    ("RandomState", "a core must receive randomness from its caller"),
+    ("println", "a core must not print"),
+    ("eprintln", "a core must not print"),
+    ("print", "a core must not print"),
+    ("eprint", "a core must not print"),
+    ("dbg", "a core must not print"),
 ];
 /// Modules of `std` that a core must not use.
 const FORBIDDEN_MODULES: &[(&str, &str)] = &[
-    ("net", "a core owns no socket"),
-    ("thread", "a core owns no thread"),
-    ("fs", "a core owns no file"),
-    ("env", "a core is told its settings"),
-    ("process", "a core does not know the process"),
+    ("net", "a core must not use sockets"),
+    ("thread", "a core must not use threads"),
+    ("fs", "a core must not access files"),
+    ("env", "a core must receive its settings as arguments"),
+    ("process", "a core must not access the process"),
 ];
 /// For each crate, the text that its manifest must not contain.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -101,9 +101,9 @@ fn the_server_is_built_in_one_direction() {
         match (row(&by), row(&module)) {
             (Some(own), Some(known)) if known <= own => {}
             (Some(_), Some(_)) => breaches.push(format!(
-                "{place}: {by} knows {module}, which comes later in ORDER: move what both need down, or pass it as a value"
+                "{place}: {by} depends on {module}, which is later in ORDER: move the shared code down, or pass it as a value"
             )),
-            _ => breaches.push(format!("{place}: {by} or {module} has no place in ORDER")),
+            _ => breaches.push(format!("{place}: {by} or {module} is missing from ORDER")),
         }
     }
     assert!(breaches.is_empty(), "\n{}", breaches.join("\n"));
@@ -115,9 +115,9 @@ fn modules_do_not_know_each_other_in_circles() {
         let circle = circles(known_modules(source));
         let lines: Vec<String> = circle
             .iter()
-            .map(|Known { by, module, place }| format!("{place}: {by} knows {module}"))
+            .map(|Known { by, module, place }| format!("{place}: {by} depends on {module}"))
             .collect();
-        assert!(circle.is_empty(), "{source} has a circle:\n{}", lines.join("\n"));
+        assert!(circle.is_empty(), "{source} has a dependency cycle:\n{}", lines.join("\n"));
     }
 }
 
@@ -171,10 +171,10 @@ fn every_file_is_documented_short_and_finished() {
 fn exceptions_are_still_needed() {
     for (name, reason) in LONG_FILES {
         let lines = fs::read_to_string(root().join(name)).unwrap_or_default().lines().count();
-        assert!(lines > LINES_MAX, "{name} has {lines} lines: take it off the list ({reason})");
+        assert!(lines > LINES_MAX, "{name} has {lines} lines: remove it from LONG_FILES ({reason})");
     }
     for shell in SHELLS_IN_CORES {
-        assert!(root().join(shell).exists(), "{shell} is gone: take it off the list");
+        assert!(root().join(shell).exists(), "{shell} does not exist: remove it from SHELLS_IN_CORES");
     }
 }
 
@@ -263,14 +263,14 @@ fn shape(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     }
     let lines = text.lines().count();
     if lines > LINES_MAX && !may_be_long {
-        found.push((lines, format!("{lines} lines, more than {LINES_MAX}: what second thing lives here?")));
+        found.push((lines, format!("{lines} lines, more than {LINES_MAX}: split the file")));
     }
     // Split in two, so that this file does not match its own rule.
     let unfinished =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {
         if let Some(word) = unfinished.iter().find(|word| text.contains(**word)) {
-            found.push((line + 1, format!("{word}: finish it, or write an issue")));
+            found.push((line + 1, format!("{word}: finish the work, or file an issue")));
         }
     }
     found

@@ -436,7 +436,7 @@ def terminal(job):
         session.ask(f"del {key}", "(integer) 1")
         session.ask("select 3", "OK")
         session.ask("echo there", '"there"')
-        session.ask("help get", "Get the value of a key")
+        session.ask("help get", "Read a string at the connection")
         session.ask("hello 3", '1# "server" => "redis"', prompt="[3]> ")
         session.type("quit\r")
         equal(session.wait(), 0, "status of the session")

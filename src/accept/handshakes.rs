@@ -59,7 +59,7 @@ impl Greeter {
         Arc::strong_count(&self.under_way) - 1
     }
 
-    /// Performs the handshake on `socket` and passes the connection to `hand_over`. If `refusal` is set,
+    /// Performs the handshake on `socket` and passes the connection to `hand_off`. If `error_reply` is set,
     /// sends that error and closes the connection instead.
     pub fn greet(
         &self,
@@ -98,19 +98,19 @@ async fn greet(acceptor: &TlsAcceptor, socket: StdTcpStream) -> io::Result<serve
 fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
     let why = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "it does not speak TLS".to_string()
+            "the other side does not use TLS".to_string()
         }
         _ if error.kind() == io::ErrorKind::TimedOut => {
-            format!("its handshake took longer than {} s", HANDSHAKE_TIME_MAX.as_secs())
+            format!("the handshake took longer than {} s", HANDSHAKE_TIME_MAX.as_secs())
         }
         // Port probes and TCP health checks cause this constantly.
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return tracing::debug!(%from, "a connection was closed before its TLS handshake was over");
+            return tracing::debug!(%from, "a connection was closed during its TLS handshake");
         }
         _ => error.to_string(),
     };
     if lines.lock().may_pass() {
-        tracing::warn!(%from, why, "a connection is refused: no TLS handshake came about");
+        tracing::warn!(%from, why, "rejected a connection: the TLS handshake failed");
     }
 }
 
@@ -127,10 +127,10 @@ async fn watch(node: &Node) {
             match Credentials::read(&config) {
                 Ok(credentials) => {
                     node.tls.replace(credentials);
-                    tracing::info!("the TLS certificates have changed: new connections get the new ones");
+                    tracing::info!("reloaded the TLS certificates: new connections use them");
                 }
                 Err(error) => {
-                    tracing::error!(%error, "changed TLS certificates are refused: those in force stay");
+                    tracing::error!(%error, "cannot load the changed TLS certificates: the previous ones remain in use");
                     refused = Some(files.clone());
                 }
             }

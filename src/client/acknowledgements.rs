@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use crate::worker::node::Node;
 
-/// How many pending receipts are kept apart. Each further one is merged with the latest of its ledger, and then also counts the writes
-/// that other connections made in between.
+/// How many pending receipts are kept separately. Each further one is merged with the latest of its ledger,
+/// and then also counts the writes that other connections made in between.
 const SEPARATE_RECEIPTS_MAX: usize = 64;
 /// How many pending receipts are kept in all. A receipt of a further ledger makes the count of the oldest one final.
 const RECEIPTS_MAX: usize = 256;

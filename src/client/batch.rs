@@ -1,7 +1,7 @@
 //! Commands that change one collection and follow each other in a pipeline travel as one change.
 //!
-//! They must take effect in their order, so the next could not begin before the one before it has ended. As one change they are in order
-//! whoever leads the key, and cost one round.
+//! The commands must take effect in order, so sent separately each would have to wait for the previous one.
+//! As one read-modify-write they stay in order on any primary, and cost one round trip.
 
 use gyre_cluster::message::Levels;
 use gyre_cluster::modify::{Modify, put_command};

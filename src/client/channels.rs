@@ -1,4 +1,5 @@
-//! Publish and subscribe, between [`Channels`](gyre_cluster::channels::Channels), which know who listens, and clients, peers and workers.
+//! Pub/sub: connects the subscription table, [`Channels`](gyre_cluster::channels::Channels), to clients,
+//! peers and workers.
 //!
 //! A message comes to a replica of its channel, which sends it to each node that has listeners. There each worker that serves some gets it
 //! once, in RESP3, and writes it to their connections.
@@ -30,7 +31,7 @@ use crate::config::Config;
 use crate::worker::room::LONG_REQUEST_BYTES;
 use crate::worker::{Turn, Worker};
 
-/// While so much is on its way between workers nobody begins to publish.
+/// Publishers wait while more than this many bytes are queued between workers.
 const PASSING_BYTES_HIGH: usize = 16 << 20;
 /// And with so much, messages of other nodes are dropped.
 const PASSING_BYTES_MAX: usize = 64 << 20;
@@ -38,7 +39,7 @@ const PASSING_BYTES_MAX: usize = 64 << 20;
 const TURN_BYTES: usize = 1 << 20;
 /// What a message counts for beside its bytes.
 const MESSAGE_BYTES: usize = 256;
-/// How often somebody who waits to publish looks again.
+/// The interval at which a waiting publisher checks the queues again.
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 /// Messages on their way to the clients of each worker.
@@ -156,7 +157,8 @@ pub async fn audience(worker: &Rc<Worker>, shared: &Shared, kind: Kind, channel:
     }
 }
 
-/// Which node is to be asked about channel `name`; `None`: this one, since it keeps count, or nobody who does is alive.
+/// The node to query about channel `name`. `None` means this node: it is a replica of the channel, or no
+/// replica is alive.
 fn replica(worker: &Rc<Worker>, shared: &Shared, name: &[u8]) -> Option<NodeId> {
     let replicas = shared.channels.lock().replicas(name).to_vec();
     if replicas.contains(&worker.node().id) {
@@ -187,7 +189,7 @@ pub fn publish_now(
     Some(clients as u64)
 }
 
-/// Sends a message to all who listen. Answers how many clients there are to get it.
+/// Sends a message to all subscribers in the cluster, and returns their number.
 async fn spread(
     worker: &Rc<Worker>,
     shared: &Arc<Shared>,
@@ -249,7 +251,7 @@ pub async fn count(worker: &Rc<Worker>, shared: &Shared, kind: Kind, name: &[u8]
     }
 }
 
-/// The channels that match `pattern` and that somebody listens to, at whichever node.
+/// The channels that match `pattern` and have a subscriber on any node.
 pub async fn names(worker: &Rc<Worker>, shared: &Shared, kind: Kind, pattern: &[u8]) -> Vec<Vec<u8>> {
     let others = worker.step(|turn| turn.core.live_peers().to_vec());
     let mut names: BTreeSet<_> = shared.channels.lock().names(kind, pattern).into_iter().collect();
@@ -285,7 +287,7 @@ fn deliver(
     }
 }
 
-/// What those are sent in RESP3 who get a message of `channel`, by `pattern` if that is why.
+/// Encodes a message of `channel` in RESP3. `pattern` is the matching pattern, for pattern subscribers.
 fn encode(kind: Kind, pattern: Option<&[u8]>, channel: &[u8], message: &[u8]) -> Bytes {
     let name = match kind {
         _ if pattern.is_some() => "pmessage",
@@ -305,7 +307,8 @@ pub fn confirmation(what: &str, name: Option<&[u8]>, subscriptions: usize) -> Re
     Reply::Push(vec![Reply::bulk(what), name.map_or(Reply::Null, Reply::bulk), Reply::count(subscriptions)])
 }
 
-/// Tells the nodes that must know that so many more clients of this worker listen to `name`, or fewer. Answers who they are.
+/// Sends a change in this worker's subscriber count for `name` to the nodes that track it, and returns those
+/// nodes.
 pub fn tell(turn: &mut Turn<'_>, shared: &Shared, kind: Kind, name: &[u8], change: i32) -> Vec<NodeId> {
     let confidants = shared.channels.lock().confidants(kind, name);
     let bytes = Step::Listen { topic: Topic::new(kind, name), change }.encode();
@@ -366,7 +369,7 @@ impl Connections {
         });
     }
 
-    /// Goes by the ring in force. If it is another than before all is told anew.
+    /// Adopts the current ring. If it has changed, resends all subscriptions of this worker to every peer.
     pub fn follow_ring(&self, turn: &mut Turn<'_>) {
         let node = turn.node;
         let topology = node.topology.load();
@@ -458,8 +461,8 @@ mod tests {
             [1, 2, TURN_BYTES, 3].map(|length| passing.put(1, post(length))),
             [true, false, false, false]
         );
-        assert_eq!(lengths(&passing.take(1)), [1, 2, TURN_BYTES], "then it sends them");
-        assert!(!passing.put(1, post(4)), "it looks again");
+        assert_eq!(lengths(&passing.take(1)), [1, 2, TURN_BYTES], "a batch ends at the byte limit");
+        assert!(!passing.put(1, post(4)), "the worker is still draining its queue");
         assert_eq!(lengths(&passing.take(1)), [3, 4]);
         assert!(passing.take(1).is_empty() && passing.put(1, post(5)));
         assert!(!passing.put(2, post(1)), "there is no such worker");

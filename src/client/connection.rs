@@ -137,7 +137,7 @@ impl Connection {
         let limit = session.output_limit(config);
         if self.unread.borrow_mut().is_too_much(bytes, limit, now) {
             let (client, is_subscriber) = (session.settings.id, session.settings.is_subscriber());
-            tracing::warn!(client, is_subscriber, bytes, "closing: client-output-buffer-limit passed");
+            tracing::warn!(client, is_subscriber, bytes, "closing a client: client-output-buffer-limit exceeded");
             session.connections.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
             self.close();
         }
@@ -160,7 +160,7 @@ impl Connection {
     /// Whether more is to be read from the client now.
     pub fn takes_input(&self, config: &Config) -> bool {
         let session = self.session.borrow();
-        // Nothing is read ahead for who has not logged in.
+        // Input from an unauthenticated client is not buffered ahead.
         let is_stranger = session.settings.standing == Standing::LoggedOut;
         session.takes_input(if is_stranger { 0 } else { config.client_query_buffer_limit })
     }
@@ -174,7 +174,7 @@ async fn send_rest(worker: Rc<Worker>, connection: Rc<Connection>) {
         } else if connection.send(&worker) {
             break;
         }
-        // Whoever takes a long reply is not idle.
+        // A client that is reading a long reply is not idle.
         connection.session.borrow().entry.note_active(worker.now().mono);
         // While a long reply is sent others have their turn, too.
         tokio::task::yield_now().await;

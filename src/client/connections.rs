@@ -60,9 +60,9 @@ pub struct Connections {
     pub libraries: RefCell<Rc<Libraries>>,
     /// About HTTP at the client port.
     pub http_lines: RefCell<Pace>,
-    /// The epoch of the ring by which peers were told who listens.
+    /// The ring epoch for which this worker's subscriptions were last sent to its peers.
     pub(super) told_epoch: Cell<u64>,
-    /// Peers that were told all anew since, and may not have taken it in.
+    /// Peers that were resent all subscriptions, and have not confirmed them yet.
     pub(super) told_anew: RefCell<BTreeSet<NodeId>>,
     /// Those whose next request waits until the links to peers have room, first come first served.
     line: RefCell<Vec<u32>>,
@@ -160,7 +160,7 @@ impl Connections {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
                 client = session.settings.id,
-                "closing: unread invalidations exceed the memory budget"
+                "closing a client: its unread invalidations exceed the memory budget"
             );
             self.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
             connection.close();
@@ -207,7 +207,7 @@ impl Connections {
         self.mark_dirty(&connection);
     }
 
-    /// Takes a closed connection off the list. Nobody hears of what is still under way for it.
+    /// Removes a closed connection. The outcomes of its commands that are still in flight are discarded.
     pub fn remove(&self, worker: &Rc<Worker>, connection: &Connection) {
         let session = connection.session.borrow();
         let reader = tracking::reader_of(worker.index, connection.index, session.settings.id);
@@ -237,7 +237,7 @@ impl Clients for Connections {
 
     fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit) {
         if let Err(error) = self.try_accept(worker, stream, permit) {
-            tracing::debug!(%error, "a client is gone before it was served");
+            tracing::debug!(%error, "a client disconnected before it was served");
         }
     }
 
@@ -419,7 +419,7 @@ impl Clients for Connections {
             connection.note_buffers();
             let overdue = connection.session.borrow().overdue(now, config);
             if let Some(reason) = overdue {
-                tracing::debug!(client = %connection.session.borrow().entry.address, "closing: {reason}");
+                tracing::debug!(client = %connection.session.borrow().entry.address, "closing a client: {reason}");
                 connection.close();
             }
             if connection.is_full() {

@@ -22,9 +22,10 @@ use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::waits::{InLine, Wanted};
 
-/// So long a client is in line before it looks anew who leads the key: well below the time of a request.
+/// How long a client waits in a key's queue before it looks up the key's primary again. Well below the
+/// request timeout.
 const IN_LINE_FOR: Duration = Duration::from_secs(1);
-/// And so long before it looks again if nobody does.
+/// The delay before the next attempt if the primary does not respond.
 const LEADERLESS: Duration = Duration::from_millis(100);
 /// So long a client of another node keeps its place once it is woken, if nothing is heard of it: that node may be gone.
 const KEPT_FOR: Duration = Duration::from_millis(50);
@@ -43,7 +44,8 @@ const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 /// A place in a line, on this node or on another one. It is left when this is dropped.
 pub type Place<'a> = Either<InLine<'a>, Guest<'a>>;
 
-/// Waits in line until `key` may have what is `wanted`, where its changes are led. Answers after a while in any case: who leads may have changed.
+/// Waits in the queue on the primary of `key` until the key may have what is `wanted`. Always returns after a
+/// limited time, because the primary may have changed.
 pub async fn wait_for<'a>(cx: &'a Context, db: u8, key: &'a [u8], wanted: Wanted, since: Hlc) -> Place<'a> {
     let (here, placed) = (cx.node(), KeyRef::new(db, key));
     let leader = cx.worker().look(|core| core.leader_of(placed, cx.levels().quorums));
@@ -59,7 +61,7 @@ pub async fn wait_for<'a>(cx: &'a Context, db: u8, key: &'a [u8], wanted: Wanted
     Either::Right(guest)
 }
 
-/// Somebody in line on another node.
+/// A client of this node that waits in a queue on another node.
 pub struct Guest<'a> {
     worker: &'a Rc<Worker>,
     leader: NodeId,
@@ -96,7 +98,7 @@ pub async fn tell(
 
 /// Has all nodes that are up go by users that have changed.
 pub async fn renew_users_everywhere(cx: &Context) {
-    // Whoever does not answer looks by itself within a second.
+    // A node that does not respond picks up the change with its periodic refresh, within a second.
     tokio::join!(refresh(cx.worker(), &cx.shared().users), ask_peers(cx.worker(), &[RENEW_USERS]));
 }
 

@@ -13,7 +13,7 @@ pub enum Word {
     Ok,
     /// The cluster has not formed yet.
     Forming,
-    /// The node has started and does not know yet what time it is, or who its users are.
+    /// The node has started, but has not yet compared its clock with its peers or loaded the ACL users.
     Starting,
     /// Some slots lack such a majority.
     Unavailable,
@@ -28,7 +28,7 @@ impl Word {
     pub const fn name(self) -> &'static str {
         match self {
             Word::Ok => "ok",
-            Word::Forming => "forming",
+            Word::Forming => "bootstrapping",
             Word::Starting => "starting",
             Word::Unavailable => "unavailable",
             Word::Failed => "failed",
@@ -56,7 +56,7 @@ struct Facts {
     /// What the store has failed with.
     failure: Option<String>,
     has_time: bool,
-    /// Nobody has told it yet who may do what.
+    /// The node has not loaded the ACL users yet.
     lacks_users: bool,
     coverage: Coverage,
     /// Members that are down or silent, by address.
@@ -107,14 +107,14 @@ fn judge(facts: Facts) -> Health {
         .map(|(what, members)| format!("; {what}: {}", members.join(", ")))
         .collect();
     let (word, reason) = if let Some(failure) = failure {
-        (Word::Failed, format!("the store refuses writes: {failure}"))
+        (Word::Failed, format!("the store has failed and rejects writes: {failure}"))
     } else if let Some(awaited) = awaited {
         (Word::Forming, format!("the cluster has not formed yet: {awaited}"))
     } else if !coverage.is_complete() {
         let without = all - coverage.ok;
         (Word::Unavailable, format!("{without} of {all} slots have no quorum{missing}"))
     } else if !has_time {
-        (Word::Starting, "this node compares its clock with the others' first".into())
+        (Word::Starting, "this node is still comparing its clock with its peers".into())
     } else if lacks_users {
         (Word::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
@@ -126,7 +126,7 @@ fn judge(facts: Facts) -> Health {
         let needing = all - coverage.spare;
         Some(format!("{needing} of {all} slots need all of their live replicas for a quorum{missing}"))
     } else if !incomplete.is_empty() {
-        Some(format!("these nodes wait for rows from others: {}", incomplete.join(", ")))
+        Some(format!("these nodes may lack data until anti-entropy completes: {}", incomplete.join(", ")))
     } else {
         None
     };
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!((health.word, health.reason.as_str()), (Word::Ok, "all slots have a quorum; down: a:1"));
         assert!(health.must_stay.unwrap().starts_with("16384 of 16384 slots need all"));
         let health = judge(Facts { incomplete: vec!["b:2".into()], ..facts(all, all) });
-        assert!(health.word == Word::Ok && health.must_stay.unwrap().ends_with("from others: b:2"));
+        assert!(health.word == Word::Ok && health.must_stay.unwrap().ends_with("completes: b:2"));
     }
 
     #[test]

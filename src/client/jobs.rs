@@ -32,10 +32,10 @@ use crate::client::transaction;
 use crate::worker::Worker;
 use crate::worker::clients::Asker;
 
-/// Nobody says whether it was done.
+/// The error for a forwarded transaction whose outcome is unknown.
 const UNKNOWN_END: CommandError = CommandError::Cluster(Failure::Timeout { needed: 1, acked: 0 });
 
-/// How often whoever waits for a long job hears that it goes on.
+/// The interval at which the sender of a long-running transaction is notified that it is still in progress.
 const SIGN_EVERY: Duration = Duration::from_millis(500);
 
 /// The memory that an argument takes besides its bytes, in all copies that a job makes of it.
@@ -98,7 +98,7 @@ impl Watched {
         Watched { db, key: key.to_vec(), digest: record.digest(), newest, was_there: record.is_live(now) }
     }
 
-    /// Whether it has not been touched, nor has expired. `horizon`: by which its database was flushed last.
+    /// Whether the key has neither changed nor expired, given the latest flush version of its database.
     fn is_same(&self, record: &Record, now: UnixMillis, horizon: Version) -> bool {
         if record.is_live(now) != self.was_there {
             return false;

@@ -1,9 +1,9 @@
 //! Clients: from the bytes of a connection to its replies, in the order of the modules.
 //!
-//! A [`connection`] reads its socket and pumps its [`session`], which takes request after request and finds each in the
-//! [`table`]. The row names the function that runs it: a [`hot`] one, a [`batch`], a [`lookup`], or one of the [`commands`].
-//! The [`pipeline`] keeps their replies in order until the turn ends and the connection sends them.
-//! [`http`] answers those who speak no RESP.
+//! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks each up in
+//! the command [`table`]. The table names the handler: a fast path (for strings, or for writes or reads of a
+//! collection), or one of the [`commands`]. The [`pipeline`] keeps the replies in order until the connection
+//! sends them at the end of the event-loop iteration. [`http`] serves HTTP clients.
 
 pub mod channels;
 pub mod connection;

@@ -24,7 +24,7 @@ use crate::worker::turn::blocking;
 
 /// How often is looked which keys have expired: more often than they could be swept unseen.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The same while nobody wants to know.
+/// The interval while neither notifications nor client-side caching need expiry events.
 const LOOK_EVERY_IDLE: Duration = Duration::from_secs(1);
 /// What is told of a consumer that there was not before.
 const NEW_CONSUMER: &str = "xgroup-createconsumer";

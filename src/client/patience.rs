@@ -51,11 +51,11 @@ impl Session {
         if !timeout.is_zero() && silent > timeout && is_idle {
             Some("idle for longer than `timeout`")
         } else if self.settings.standing == Standing::LoggedOut && silent > LOGIN_TIME_MAX {
-            Some("not logged in in time")
+            Some("it did not authenticate in time")
         } else if self.is_full(config.client_query_buffer_limit) && silent > STUCK_TIME_MAX {
-            Some("takes no replies, and has sent as much as client-query-buffer-limit allows")
+            Some("it is not reading replies, and its requests have reached client-query-buffer-limit")
         } else if silent > STUCK_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
-            Some("makes no progress while it holds memory that other requests need")
+            Some("it is stalled, and holds memory that other requests need")
         } else {
             None
         }
@@ -106,7 +106,7 @@ mod tests {
         let (unread, none) = (&mut Unread::default(), OutputLimit::default());
         assert!(!unread.is_too_much(100, limit, at(1)) && unread.is_too_much(101, limit, at(1)));
         assert!(!unread.is_too_much(11, limit, at(6)) && unread.is_too_much(11, limit, at(7)));
-        assert!(!unread.is_too_much(10, limit, at(8)), "it has read some");
+        assert!(!unread.is_too_much(10, limit, at(8)), "the client has read part of its output");
         assert!(!unread.is_too_much(11, limit, at(9)) && !unread.is_too_much(11, limit, at(14)));
         assert!(!unread.is_too_much(usize::MAX, none, at(100)));
     }

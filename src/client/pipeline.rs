@@ -42,7 +42,7 @@ const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dro
 
 /// Nothing is appended to an output buffer of this size.
 const TAIL_BYTES_MAX: usize = 16 << 20;
-/// Messages of so many bytes are shared by all who get them; shorter ones are copied.
+/// Pub/sub messages of at least this size are shared between subscribers. Shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// So much of a long string is put before the socket at a time.
 const FED_BYTES: usize = 512 << 10;
@@ -57,7 +57,8 @@ pub enum Access {
     Blind,
     /// Adds to it, serialised first come, first served by the key's first live replica.
     Add,
-    /// Reads and writes it in any other way. Its message may be long and overtaken, so it runs alone on its key.
+    /// Any other read-modify-write. A later, shorter message could arrive before its message, so it runs
+    /// alone on its key.
     Modify,
     /// Several keys, no key, or all of them: runs alone.
     Barrier,

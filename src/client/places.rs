@@ -1,7 +1,8 @@
 //! Where a worker keeps its connections: a place is a part of the tags of a connection's operations.
 //!
-//! Outcomes may come for a connection that is gone, and another may have its place by then. So the commands of a place
-//! are numbered on from one occupant to the next: no number means two things while anybody could still speak of it.
+//! An outcome may arrive after its connection has closed and another one has reused the index. Sequence
+//! numbers therefore continue from one connection to the next, so that a late outcome never matches a newer
+//! command.
 
 use std::rc::Rc;
 
@@ -62,7 +63,7 @@ mod tests {
         let first = places.add(|place, _| (place, "first"));
         places.remove(0, &first, 7);
         let second = places.add(|place, _| (place, "second"));
-        assert_eq!(second.0, 0, "it has the place of the first");
+        assert_eq!(second.0, 0, "the second entry reuses the index of the first");
         places.remove(0, &first, 9);
         assert!(places.get(0).is_some_and(|present| Rc::ptr_eq(&present, &second)));
     }

@@ -63,7 +63,8 @@ pub enum Unblocked {
 }
 
 impl ClientEntry {
-    /// Of a connection that [`ClientRegistry::insert`] lists, or of none: of what runs for somebody who has none here.
+    /// The entry of a connection that [`ClientRegistry::insert`] lists, or a placeholder for a command that
+    /// has no connection on this node.
     pub fn new(settings: SessionSettings, accepted: Accepted) -> ClientEntry {
         let Accepted { address, local_address, descriptor, mailbox, now } = accepted;
         ClientEntry {

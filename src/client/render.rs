@@ -67,13 +67,13 @@ pub fn render(outcome: &Outcome, shape: Render, resp: Resp, now_wall_ms: u64, ou
             match answers.get(usize::from(number)) {
                 Some(Ok(answer)) => write_answer(answer, &mut writer),
                 Some(Err(Refusal(text))) => writer.error(text),
-                None => writer.error("ERR internal error: the key's leader did not answer this command"),
+                None => writer.error("ERR internal error: the key's primary returned no reply for this command"),
             }
         }
         (_, Outcome::Refused(error)) => writer.error(&error.to_string()),
         (_, Outcome::Failed(failure)) => writer.error(&failure.to_string()),
         (_, other) => {
-            let error = CommandError::text("ERR internal error: an operation ended in an unexpected way");
+            let error = CommandError::text("ERR internal error: an operation had an unexpected outcome");
             tracing::error!(?other, ?shape, "unexpected outcome");
             if let CommandError::Text(text) = error {
                 writer.error(&text);

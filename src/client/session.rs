@@ -42,7 +42,7 @@ use crate::worker::{Turn, tag_of};
 const ONLY_SUBSCRIBERS: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 /// What the log says of HTTP at the client port.
-const HTTP_REMARK: &str = "this is HTTP; maybe a web page tries to run commands through somebody's browser";
+const HTTP_REMARK: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
 
 /// So far a session looks ahead in its buffer.
 const AHEAD_BYTES_MAX: usize = 4 << 10;
@@ -69,7 +69,8 @@ pub struct Session {
     input_memory: Reservation,
     /// The request at the front of the buffer, of so many bytes, is whole and waits for commands under way.
     parsed: Option<usize>,
-    /// A long request that waits to begin, taken out of the buffer: whoever keeps a part of it shares it.
+    /// A long request that has not started yet. It is split off the read buffer, so that its arguments can be
+    /// shared without a copy.
     long: Option<Bytes>,
     /// What the next request waits for, if it does.
     stall: Option<Stall>,
@@ -112,7 +113,7 @@ enum Stall {
     Commands,
     /// Room for replies. The client may take them only once it has sent all its requests.
     Room,
-    /// Room on the links to peers, who are sent what is queued for them.
+    /// Capacity in the outgoing queues to peers (backpressure).
     Links,
 }
 
@@ -171,9 +172,9 @@ impl Session {
         self.stall == Some(Stall::Room) && self.pipeline.has_room()
     }
 
-    /// Whether more is to be read from the client. While replies wait for it that goes on, since it may be one that sends
-    /// everything before it reads; but only until `buffer_bytes_max` have come that cannot begin. Likewise while a command
-    /// blocks: only who reads learns that the client is gone.
+    /// Whether to read more from the client. Reading continues while replies are unread, because the client
+    /// may send all its requests before it reads, but only until `buffer_bytes_max` are buffered. It also
+    /// continues while a command blocks, because only a read detects a disconnect.
     pub fn takes_input(&self, buffer_bytes_max: usize) -> bool {
         let is_patient = |stall| {
             stall == Stall::Room || self.entry.is_blocked() || Rc::strong_count(&self.disconnect_watchers) > 1
@@ -309,7 +310,7 @@ impl Session {
         self.ended = true;
         if *error == ProtocolError::Http {
             if self.connections.http_lines.borrow_mut().may_pass() {
-                tracing::warn!(client = %self.entry.address, "closing: {HTTP_REMARK}");
+                tracing::warn!(client = %self.entry.address, "closing a client: {HTTP_REMARK}");
             }
             return;
         }
@@ -459,7 +460,7 @@ impl Session {
         Taken::Yes
     }
 
-    /// Answers a command that is done and had to wait for nobody.
+    /// Replies to a command that has completed without waiting.
     pub(super) fn answer_now(&mut self, command: &'static Command, reply: &Reply, turn: &Turn<'_>) -> Taken {
         self.note_command(command, turn);
         self.record(command, turn.now.mono.0, turn);

@@ -44,7 +44,7 @@ impl Multi {
             return Err("ERR Command not allowed inside a transaction");
         }
         if self.bytes > bytes_max {
-            return Err("ERR the commands since MULTI are more than client-query-buffer-limit allows");
+            return Err("ERR the commands queued since MULTI exceed client-query-buffer-limit");
         }
         self.count += 1;
         Ok(())
@@ -63,7 +63,7 @@ pub struct SessionSettings {
     pub resp: Resp,
     /// Whether it has to be looked at what the connection sends.
     pub standing: Standing,
-    /// Who has logged in, or will if he says no other name.
+    /// The authenticated user, or `default` before authentication.
     pub user: Arc<User>,
     /// `CLIENT SETNAME`; empty when unset.
     pub name: Vec<u8>,

@@ -41,7 +41,7 @@ pub struct Shared {
     pub copies: Mutex<Copies>,
     /// The last time that clients were told of old copies.
     pub told: Mutex<Told>,
-    /// Who listens to what.
+    /// Pub/sub subscriptions.
     pub channels: Mutex<Channels>,
     /// Messages on their way from one worker to the clients of another.
     pub passing: Passing,

@@ -107,7 +107,7 @@ fn is_password(arguments: &[&[u8]], at: usize) -> bool {
     }
     let is_set = is(0, "config") && is(1, "set") && at % 2 == 1;
     is(0, "auth") && at > 0
-        || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-also", "masterauth"])
+        || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
 
 /// An argument as Redis logs it.

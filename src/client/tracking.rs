@@ -31,19 +31,19 @@ pub struct Tracking {
     pub caching: Option<bool>,
     /// The sequence number of the last command whose reply it keeps.
     pub last_kept: Option<u32>,
-    #[expect(dead_code, reason = "it counts by being there")]
+    #[expect(dead_code, reason = "held only for its reference count")]
     /// For [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked).
     pub counted: Arc<()>,
 }
 
-/// Who is told instead of the client that reads.
+/// The connection that receives invalidations instead of the tracking client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirect {
     /// The id of the client.
     pub client: u64,
     /// Its connection.
     pub reader: Reader,
-    /// It is gone: nobody is told.
+    /// The target has disconnected, so invalidations are dropped.
     pub is_broken: bool,
 }
 
@@ -88,7 +88,7 @@ pub fn reader_of(worker: usize, place: u32, client: u64) -> Reader {
 }
 
 /// The worker, the place and the client of `reader`.
-#[expect(clippy::cast_possible_truncation, reason = "each part is taken out as it was put in")]
+#[expect(clippy::cast_possible_truncation, reason = "each part was packed from a value of this width")]
 pub fn parts_of(Reader(reader): Reader) -> (usize, u32, u64) {
     ((reader >> 96) as usize, (reader >> 64) as u32, reader as u64)
 }
@@ -136,7 +136,7 @@ impl Session {
         }
     }
 
-    /// Whoever was to be told which copies are old is gone.
+    /// Handles the disconnection of the client that this session's invalidations are redirected to.
     pub fn lose_redirect(&mut self) {
         let redirect = self.settings.tracking.as_mut().and_then(|tracking| tracking.redirect.as_mut());
         let Some(redirect) = redirect.filter(|redirect| !redirect.is_broken) else { return };
@@ -155,14 +155,14 @@ impl Told {
     /// Waits until all that can be told have been sent it.
     pub async fn sent(self) {
         if let Some(mut over) = self.0 {
-            // Nobody sends anything: it ends when the other side is dropped.
+            // No value is ever sent: this returns when the sender is dropped.
             let _ = over.changed().await;
         }
     }
 }
 
-/// Tells clients of the copies that `find` says are old. The answer also covers all that were found before: somebody else may have heard of the
-/// same change first.
+/// Sends invalidations for the cache entries that `find` returns. The result also covers all earlier
+/// invalidations, because another task may have processed the same change first.
 pub fn tell(
     worker: &Rc<Worker>,
     shared: &Shared,
@@ -204,7 +204,7 @@ async fn send(worker: &Rc<Worker>, mut outdated: Vec<Outdated>, changed_by: Opti
         });
     }
     drop(told);
-    // Nobody sends anything: it ends when all have dropped their side.
+    // No value is ever sent: this returns when all senders are dropped.
     let _ = all_told.recv().await;
 }
 

@@ -1,7 +1,8 @@
 //! Transactions as clients see them: EXEC, scripts, and every command that changes several keys.
 //!
-//! The commands run on what this node holds, with what they have written on top ([`Draft`]). Then the whole is committed. If a key is no longer
-//! what they have seen, they run again: so nothing of them may leave before. What is to be told when it is done waits here.
+//! The commands run optimistically on this node's data, overlaid with the transaction's write set, which is
+//! then committed. If a key has changed since it was read, they run again, so they must have no visible effect
+//! before the commit. Pub/sub messages are buffered until then.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -45,7 +46,7 @@ const SLICE: Duration = Duration::from_millis(5);
 const MEMBERS_MAX: usize = 256;
 
 const KEEPS_CHANGING: CommandError =
-    CommandError::text("UNAVAILABLE the keys are being changed faster than this can be done, try again");
+    CommandError::text("UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again");
 
 /// How reads and writes of an aborted transaction fail. The client receives the reason for the abort instead.
 const ABORTED: Failure = Failure::Overloaded;
@@ -139,7 +140,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Whether the draft has `key` now, without anybody having waited.
+    /// Whether `key` is in the read set, after trying to add it from the local store without blocking.
     fn has_at_hand(&self, cx: &Context, key: KeyRef<'_>) -> bool {
         if self.is_aborted() {
             return false;
@@ -163,7 +164,7 @@ impl Transaction {
         Ok(())
     }
 
-    /// Reads `key` into the draft.
+    /// Reads `key` through the coordinator, and adds it to the read set.
     async fn fetch(&self, cx: &Context, key: KeyRef<'_>) -> Result<(), Failure> {
         if self.is_aborted() {
             return Err(ABORTED);
@@ -181,7 +182,7 @@ impl Transaction {
         match read(level).await {
             Outcome::Record(record) => self.keep(cx, key, record)?,
             Outcome::Failed(failure) => self.failure.set(Some(failure)),
-            other => unreachable!("a read has ended in {other:?}"),
+            other => unreachable!("unexpected outcome of a read: {other:?}"),
         }
         self.failure.get().map_or(Ok(()), Err)
     }
@@ -271,8 +272,9 @@ pub struct Member {
 
 /// Does `job` on this node: its reply is true once all that it has written is where it belongs.
 ///
-/// Jobs that come meanwhile and begin with the same key are done on the same draft, one after the other, and committed with it. So a queue
-/// that everybody uses costs a round for each group, not for each job. The same is done with jobs that have different keys, but held each other up.
+/// Group commit: requests with the same first key that arrive meanwhile run one after the other on the same
+/// write set, and commit together. A busy queue therefore costs one round trip per group, not per request.
+/// Requests that have different first keys but have conflicted are grouped in the same way.
 pub async fn run(cx: &Context, job: &Rc<Job>) -> Reply {
     let (groups, member) = (&cx.connections().groups, Member::new(cx, job));
     let first = job.first_key().map(|key| key.hash64()).filter(|_| !job.is_contended);
@@ -372,7 +374,7 @@ impl Member {
 
     fn tell(self, reply: Reply) {
         if let Some(told) = self.told {
-            // Whoever is gone needs none.
+            // The client may have disconnected.
             let _ = told.send(reply);
         }
     }

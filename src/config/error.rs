@@ -71,10 +71,10 @@ pub enum ConfigError {
         name: String,
     },
     /// The parameter exists only for Redis compatibility and has a fixed value.
-    #[error("Gyre keeps {name} at '{value}'")]
+    #[error("{name} is fixed at '{value}' in Gyre")]
     Fixed { name: &'static str, value: String },
     /// `maxmemory` cannot be set: Gyre splits it into `max-data` and `memory`.
-    #[error("keys are on disk: max-data limits them, and memory the caches")]
+    #[error("Gyre stores keys on disk: use max-data to limit the data size, and memory to size the caches")]
     MaxMemory,
     /// `maxclients` exceeds what the open file limit allows.
     #[error(

@@ -57,7 +57,7 @@ mod tests {
         assert_eq!((KeyEvents::parse("Km"), KeyEvents::parse("K E")), (None, None));
         let events = KeyEvents::parse("El").unwrap();
         assert!(events.are_any() && events.has('l') && !events.has('K') && !events.has('s'));
-        assert!(!KeyEvents::parse("An").unwrap().are_any(), "it says no channel");
+        assert!(!KeyEvents::parse("An").unwrap().are_any(), "neither K nor E is set");
         assert!(KeyEvents::parse("K").unwrap().are_any());
     }
 }

@@ -125,10 +125,10 @@ mod tests {
     fn the_tightest_limit_around_the_process_counts() {
         let unlimited = "9223372036854771712\n";
         for (what, files, expected) in [
-            ("a bare machine", vec![MACHINE], MACHINE_BYTES),
-            ("no system that tells", vec![], MACHINE_UNKNOWN),
+            ("no cgroup", vec![MACHINE], MACHINE_BYTES),
+            ("no information from the OS", vec![], MACHINE_UNKNOWN),
             (
-                "a container, version 2",
+                "a container, cgroup v2",
                 vec![
                     MACHINE,
                     ("/proc/self/cgroup", "0::/\n"),
@@ -138,7 +138,7 @@ mod tests {
                 512 << 20,
             ),
             (
-                "a unit of systemd that is slowed down from 1 GiB on, in a slice of 2",
+                "a systemd unit with MemoryHigh=1G, in a slice with MemoryMax=2G",
                 vec![
                     MACHINE,
                     ("/proc/self/cgroup", "0::/system.slice/gyre.service\n"),
@@ -149,7 +149,7 @@ mod tests {
                 1 << 30,
             ),
             (
-                "a container, version 1, that is told its place on the machine",
+                "a container without a cgroup namespace, cgroup v1",
                 vec![
                     MACHINE,
                     ("/proc/self/cgroup", "5:cpu,cpuacct:/docker/7f\n4:memory:/docker/7f\n0::/\n"),
@@ -158,7 +158,7 @@ mod tests {
                 256 << 20,
             ),
             (
-                "version 1 without a limit",
+                "cgroup v1 without a limit",
                 vec![
                     MACHINE,
                     ("/proc/self/cgroup", "4:memory:/user\n"),

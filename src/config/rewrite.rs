@@ -131,7 +131,7 @@ mod tests {
             "# ours\nmemtable-size = \"32mb\" # small\nmaxclients = 20\nrequirepass = \"12345\"\ndatabases = 4\n"
         );
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file stays");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left behind");
         let again = Config::load([("config".to_string(), path.to_str().unwrap().to_string())], []).unwrap();
         assert_eq!((again.maxclients, again.databases, again.memtable_size), (20, 4, 32 << 20));
         assert_eq!(again.requirepass.expose(), "12345");

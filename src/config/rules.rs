@@ -32,8 +32,8 @@ pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
         _ if config.are_peers_proven() || wanted.are_loopback() => Ok(wanted.clone()),
         None => Ok(IpAddr::from(Ipv4Addr::LOCALHOST).into()),
         Some(addresses) => Err(ConfigError::Contradiction(format!(
-            "peer-bind {addresses} needs a cluster-secret: without one the peer port is bound to loopback only, \
-             because whoever reaches it can read and write everything"
+            "peer-bind {addresses} needs a cluster-secret: without one, the peer port is bound to loopback only, because it gives read \
+             and write access to all data"
         ))),
     }
 }
@@ -45,11 +45,11 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
         return Err(ConfigError::TooManyClients { possible: config.clients_possible });
     }
     if config.client_port() == 0 {
-        return Err(ConfigError::Contradiction("port 0 leaves no port for clients; give tls-port".into()));
+        return Err(ConfigError::Contradiction("port is 0, so there is no client port; set port or tls-port".into()));
     }
     if config.peer_port == 0 {
         return Err(ConfigError::Contradiction(format!(
-            "port {} leaves no room for the peer port at port + 10000; give peer-port",
+            "port {} is too high for the default peer port (port + 10000); set peer-port",
             config.client_port()
         )));
     }
@@ -87,7 +87,7 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
         return Err(ConfigError::Contradiction("tls-cluster-ca-cert-file needs tls-cluster yes".into()));
     }
     if config.has_cluster_ca() && config.tls_cluster_ca_cert_file == config.tls_ca_cert_file {
-        let text = "tls-cluster-ca-cert-file must not be tls-ca-cert-file: every client could be a node";
+        let text = "tls-cluster-ca-cert-file must differ from tls-ca-cert-file, or any client could authenticate as a node";
         return Err(ConfigError::Contradiction(text.into()));
     }
     let asks_clients = (config.tls_port != 0 || config.tls_http_port != 0)
@@ -99,7 +99,7 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
             config.tls_cluster && !config.has_cluster_ca(),
             "tls-ca-cert-file",
             &config.tls_ca_cert_file,
-            ", since links between nodes are encrypted",
+            ", because tls-cluster is enabled",
         ),
         (asks_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", or tls-auth-clients no"),
     ];
@@ -165,13 +165,13 @@ mod tests {
         let mut config = Config { peer_bind: Some(ELSEWHERE.into()), tls_cluster: true, ..Config::default() };
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
         config.tls_ca_cert_file = "all".into();
-        assert!(check(&config).is_err(), "clients have certificates of that one");
+        assert!(check(&config).is_err(), "clients have certificates from this CA too");
         config.tls_cluster_ca_cert_file = "all".into();
-        assert!(check(&config).is_err(), "it is the same");
+        assert!(check(&config).is_err(), "the node CA is the same as the client CA");
         config.tls_cluster_ca_cert_file = "nodes".into();
         assert!(check(&config).is_ok());
         config.tls_cluster = false;
-        assert!(check(&config).is_err(), "nobody is asked for a certificate");
+        assert!(check(&config).is_err(), "without tls-cluster, peers present no certificate");
     }
 
     #[test]
@@ -201,6 +201,6 @@ mod tests {
         let config = Config { http_port: Some(16379), ..Config::default() };
         assert_eq!(check(&config).unwrap_err().to_string(), "peer-port and http-port are both 16379");
         let config = Config { port: 60000, peer_port: 0, ..Config::default() };
-        assert!(check(&config).unwrap_err().to_string().contains("give peer-port"));
+        assert!(check(&config).unwrap_err().to_string().contains("set peer-port"));
     }
 }

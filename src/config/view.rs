@@ -258,7 +258,7 @@ mod tests {
             refuse("maxclients", "x"),
             "ERR CONFIG SET failed (possibly related to argument 'maxclients') - argument couldn't be parsed into an integer"
         );
-        assert!(refuse("maxmemory-samples", "10").ends_with("Gyre keeps maxmemory-samples at '5'"));
+        assert!(refuse("maxmemory-samples", "10").ends_with("maxmemory-samples is fixed at '5' in Gyre"));
     }
 
     #[test]

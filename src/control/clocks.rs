@@ -10,7 +10,7 @@ pub(super) fn tell(judgement: Judgement) {
     let Judgement { votes, state, .. } = judgement;
     match explain(judgement) {
         Some(what) => tracing::warn!(votes, "{what}"),
-        None => tracing::info!(votes, state = state.name(), "clocks are compared"),
+        None => tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers"),
     }
 }
 
@@ -20,7 +20,7 @@ pub(super) fn tell_of_peer(skew: &Skew, is_astray: bool) {
     if is_astray {
         tracing::warn!(%peer, error_ms, "a peer's wall clock is {} this node's", apart(skew.ahead_us));
     } else {
-        tracing::info!(%peer, "a peer's wall clock is close to this node's again");
+        tracing::info!(%peer, "a peer's clock skew is back within max-clock-drift");
     }
 }
 
@@ -35,8 +35,8 @@ pub fn warnings(status: &Status, clock: &HybridClock, now: Now) -> Vec<String> {
     let ahead_ms = clock.ahead_ms(now.wall);
     if ahead_ms > drift_ms_max {
         lines.push(format!(
-            "this node has stamped {ahead_ms} ms ahead of the time, by a clock that was wrong: others may refuse it until that \
-             time has passed"
+            "this node has assigned timestamps {ahead_ms} ms in the future because its clock was wrong: peers may reject its messages \
+             until that time has passed"
         ));
     }
     lines
@@ -47,11 +47,12 @@ fn explain(judgement: Judgement) -> Option<String> {
     let wall = apart(judgement.correction_us.saturating_neg());
     match judgement.state {
         ClockState::Outvoted => Some(format!(
-            "this node's wall clock is {wall} those of most members: it stamps and expires by theirs until it is right"
+            "this node's wall clock is {wall} those of most members: it uses their time for timestamps and expiry until the clock \
+             is corrected"
         )),
         ClockState::Unconfirmed => Some(format!(
-            "this node's wall clock is {wall} where it was by the monotonic clock, and too few members are heard to \
-             confirm that: it goes on as before"
+            "this node's wall clock has jumped to {wall} the time expected from the monotonic clock, and too few members are reachable to \
+             confirm the new time: the node ignores the jump"
         )),
         ClockState::Agreed | ClockState::Settling => None,
     }

@@ -32,13 +32,13 @@ pub(super) fn options(node: &Node) -> Result<FormingOptions, StorageError> {
     })
 }
 
-/// Makes this node a member of the cluster of `topology`, under its current address. `lost_as` is set if the
+/// Makes this node a member of the cluster of `topology`, under its current address. `lost_incarnation` is set if the
 /// node reclaims its identity after losing its disk; it then continues with an incarnation above that one.
 pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
     if let Some(incarnation) = lost_as {
         tracing::warn!(
             incarnation,
-            "this node was a member with data and its disk is empty: it has its seat back and holds nothing yet"
+            "this node was a member, but its data directory is empty: it rejoins under its previous ID, and has no data yet"
         );
         if let Err(error) =
             node.identity.go_on_after(&node.store, incarnation, &topology.plan.rings().keepers)
@@ -47,7 +47,7 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
         }
     }
     if let Err(error) = topology.renew(&node.member()) {
-        return node.give_up(&format!("this node's entry in the topology cannot be renewed: {error}"));
+        return node.give_up(&format!("cannot update this node's entry in the topology: {error}"));
     }
     for db in 0..=u8::MAX {
         // Keep the store's flush versions, so that flushed keys stay deleted when a copied data directory
@@ -63,10 +63,10 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_as: Option<u64>) {
                 members,
                 cluster = format!("{id:032x}"),
                 share,
-                "this node belongs to the cluster"
+                "this node is a member of the cluster"
             );
             if own_slots == 0.0 {
-                tracing::info!("this node joins: it serves clients, and gets its part of the data");
+                tracing::info!("this node is joining: it serves clients while it receives its share of the data");
             }
         }
         Err(error) => node.give_up(&format!("cannot store the topology: {error}")),
@@ -78,7 +78,7 @@ pub(super) fn answer(worker: &Rc<Worker>, from: NodeId, link: LinkId, bytes: &[u
     let message = match FormingMessage::decode(bytes) {
         Ok(message) => message,
         Err(error) => {
-            return tracing::warn!(peer = %from, %error, "a message of cluster formation is refused");
+            return tracing::warn!(peer = %from, %error, "rejected a malformed bootstrap message");
         }
     };
     let mut reply = None;

@@ -76,7 +76,7 @@ pub fn begin(worker: &Rc<Worker>) {
         Some(_) => None,
         None => match forming::options(node) {
             Ok(options) => Some(options),
-            Err(error) => return node.give_up(&format!("cannot read whose data this is: {error}")),
+            Err(error) => return node.give_up(&format!("cannot read the data directory's cluster metadata: {error}")),
         },
     };
     let core = Control::new(options(node, forming), store, clock, &here(worker), &mut effects);
@@ -260,8 +260,8 @@ impl Plane {
             Effect::Judged { peer, down } => judge(node, peer, down),
             Effect::Room { peer, has_room } => {
                 match has_room {
-                    true => tracing::info!(peer = %peer, "the peer's disk has room again"),
-                    false => tracing::warn!(peer = %peer, "the peer's disk is full: others take its writes"),
+                    true => tracing::info!(peer = %peer, "the peer's disk has free space again"),
+                    false => tracing::warn!(peer = %peer, "the peer's disk is full: writes skip it until it has free space"),
                 }
                 node.on_every_worker(move |worker| {
                     worker.step(|turn| turn.core.set_full(peer, !has_room));
@@ -337,9 +337,9 @@ async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
 fn show_weight(node: &Node, is_overweight: bool) {
     match (node.is_overweight.swap(is_overweight, Ordering::Relaxed), is_overweight) {
         (false, true) => tracing::warn!(
-            "max-data is reached, and maxmemory-policy lets no more keys go: clients can add nothing"
+            "max-data is reached, and maxmemory-policy allows no further evictions: writes that add data are rejected"
         ),
-        (true, false) => tracing::info!("the keys are within max-data again"),
+        (true, false) => tracing::info!("the data size is below max-data again"),
         _ => {}
     }
 }
@@ -367,8 +367,8 @@ fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
         Some(Cause::Silence { phi }) => {
             tracing::warn!(peer = %peer, phi = format!("{phi:.1}"), "peer is suspected: its heartbeats have stopped");
         }
-        Some(Cause::Stopping) => tracing::info!(peer = %peer, "peer says that it stops"),
-        Some(Cause::Failed) => tracing::warn!(peer = %peer, "peer says that its store has failed"),
+        Some(Cause::Stopping) => tracing::info!(peer = %peer, "peer has announced its shutdown"),
+        Some(Cause::Failed) => tracing::warn!(peer = %peer, "peer reports that its store has failed"),
         None => {}
     }
     if node.peers.set_suspected(peer, down.is_some()) && down.is_none() {
@@ -391,7 +391,7 @@ fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
 /// Shuts down gracefully after decommissioning, with a delay that lets clients discover the other nodes.
 async fn end() {
     tracing::info!(
-        "this node has handed on what it owned, and has left the cluster: it ends in {LEFT_AFTER:?}"
+        "this node has transferred its data and left the cluster: shutting down in {LEFT_AFTER:?}"
     );
     tokio::time::sleep(LEFT_AFTER).await;
     // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
@@ -434,7 +434,7 @@ async fn decided(node: Arc<Node>, plan: Plan) {
         })
     });
     match is_new.await {
-        Ok(true) => tracing::info!(epoch, step, owners, "the ring changes, as its owners have decided"),
+        Ok(true) => tracing::info!(epoch, step, owners, "the owners have decided the next step of the ring transition"),
         Ok(false) => {}
         Err(error) => storekeeping::log(&error, "store the topology"),
     }
@@ -452,8 +452,8 @@ async fn lapse(node: Arc<Node>, Vote { member, incarnation }: Vote) {
         Ok(true) => tracing::warn!(
             %member,
             incarnation,
-            "all others have seen this node down for longer than tombstone-grace: they go on without what it holds, \
-             and it must rejoin empty"
+            "a member has expired: all other nodes have seen it down for longer than tombstone-grace. The cluster continues without its \
+             data, and it must rejoin empty"
         ),
         Ok(false) => {}
         Err(error) => storekeeping::log(&error, "store the topology"),
@@ -462,65 +462,65 @@ async fn lapse(node: Arc<Node>, Vote { member, incarnation }: Vote) {
 
 fn tell(node: &Node, news: &News) {
     match news {
-        News::NotFormed(waiting) => tracing::info!(waiting, "the cluster has not formed yet"),
+        News::NotFormed(waiting) => tracing::info!(waiting, "waiting for the cluster to bootstrap"),
         News::Damaged => {
-            tracing::error!("a file does not match its checksums: all that can be read is copied");
+            tracing::error!("a data file has a checksum mismatch: salvaging all readable data into a new store");
         }
         News::Mended { lost: Ok(slots), has_replicas: true } => tracing::warn!(
             slots,
-            "the damaged files were replaced; for what was lost with them other replicas answer until they have sent it"
+            "the corrupted files were replaced; other replicas serve the affected slots until anti-entropy has restored the lost rows"
         ),
         News::Mended { lost: Ok(slots), has_replicas: false } => tracing::error!(
             slots,
-            "the damaged files were replaced; ROWS THAT COULD NOT BE READ ARE LOST: no other node holds them"
+            "the corrupted files were replaced; ROWS THAT COULD NOT BE READ ARE LOST, because they have no other replica"
         ),
         News::Mended { lost: Err(error), .. } => tracing::error!(
             %error,
             dir = %node.config.load().dir.display(),
-            "damaged files cannot be mended, and stay: make room on the disk if that is full, or stop this node, move its data \
-             directory away, and start it with the same `--node-id`, so that others give it back what it held"
+            "cannot salvage the corrupted files, so they remain in use. If the disk is full, free some space. Otherwise stop this node, \
+             move its data directory away, and start it with the same `--node-id` to restore its data from the other replicas"
         ),
         News::Failed { what, error } => storekeeping::log(error, what),
         News::Refused { peer, what } => {
-            tracing::warn!(%peer, "a message of {what} is refused: it is malformed");
+            tracing::warn!(%peer, "rejected a malformed {what} message");
         }
         News::Undecided(standing) => {
             let empty = standing.refused.values().filter(|reason| **reason == Refusal::NoVote).count();
             tracing::warn!(
                 silent = standing.silent.len(),
                 empty,
-                "the owners cannot decide how the ring goes on: it is tried again. Have those that are silent started; if they are lost \
-                 for good, or came back with empty disks, see `gyre topology recover`"
+                "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
+                 if they are permanently lost or restarted with empty disks, see `gyre topology recover`"
             );
         }
         News::Clock(judgement) => clocks::tell(*judgement),
         News::PeerClock { skew, is_astray } => clocks::tell_of_peer(skew, *is_astray),
         News::HintsClosed(target) => {
-            tracing::warn!(%target, "down for longer than hint-window: no more hints are kept for it");
+            tracing::warn!(%target, "a node has been down for longer than hint-window: no more hints are stored for it");
         }
         News::Exchanged { peer, moved, trouble } => {
             let (pulled, pushed) = (moved.rows_pulled, moved.rows_pushed);
             match trouble {
                 None if pulled + pushed > 0 => {
-                    tracing::info!(%peer, pulled, pushed, "repair has made replicas equal");
+                    tracing::info!(%peer, pulled, pushed, "anti-entropy has repaired differences with a peer");
                 }
-                None => tracing::debug!(%peer, "repair found replicas equal"),
+                None => tracing::debug!(%peer, "anti-entropy found no differences with a peer"),
                 Some(Trouble::PeerLost | Trouble::RingChanged) => {
-                    tracing::debug!(%peer, ?trouble, pulled, pushed, "an exchange was broken off");
+                    tracing::debug!(%peer, ?trouble, pulled, pushed, "an anti-entropy session was aborted");
                 }
                 Some(trouble) => {
-                    tracing::warn!(%peer, %trouble, pulled, pushed, "an exchange was broken off, and will go on later");
+                    tracing::warn!(%peer, %trouble, pulled, pushed, "an anti-entropy session was aborted, and will be retried");
                 }
             }
         }
         News::PurgingHeldUp(nodes) if nodes.is_empty() => {
-            tracing::info!("nothing holds up the purging of deletions any more");
+            tracing::info!("tombstone GC is no longer blocked");
         }
         News::PurgingHeldUp(nodes) => {
             let nodes = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
             tracing::info!(
                 nodes,
-                "deletions are not purged: these nodes are down, or keep something for others"
+                "tombstone GC is blocked by nodes that are down or hold undelivered data for other nodes"
             );
         }
     }

@@ -49,12 +49,12 @@ pub fn look(node: &Node) {
         return;
     }
     tracing::error!(
-        "THIS NODE WAS AWAY FOR LONGER THAN tombstone-grace: the others may have forgotten deletions that it has missed, so \
-         they refuse what it holds. Its data is set aside in {}.lapsed-*, and it rejoins empty",
+        "THIS NODE WAS DOWN FOR LONGER THAN tombstone-grace: its peers may have purged tombstones that it missed, so they reject its \
+         data. The data is moved to {}.lapsed-*, and the node rejoins empty",
         node.config.load().dir.join(STORE).display()
     );
     if let Err(error) = Rejoin::of(node, topology).save(&node.config.load().dir) {
-        tracing::error!(%error, "cannot write down as whom this node rejoins: stopping");
+        tracing::error!(%error, "cannot write the rejoin file: stopping");
     }
     // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
@@ -73,15 +73,15 @@ pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartError> {
     };
     let rejoin = Rejoin::decode(&bytes).ok_or_else(|| StartError::Identity {
         what: format!(
-            "{} is damaged; move {STORE} and it away to start this node empty",
+            "{} is corrupt; move it and the {STORE} directory away to start this node empty",
             dir.join(FILE).display()
         ),
     })?;
     let aside = dir.join(format!("{STORE}.lapsed-{}", rejoin.incarnation));
-    // If `aside` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
+    // If `old_store` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
     if dir.join(STORE).exists() && !aside.exists() {
         fs::rename(dir.join(STORE), &aside).and_then(|()| sync(dir)).map_err(|error| unusable(dir, error))?;
-        tracing::warn!("the data of before this node was away is in {}", aside.display());
+        tracing::warn!("this node's previous data was moved to {}", aside.display());
     }
     Ok(Some(rejoin))
 }

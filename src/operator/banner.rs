@@ -23,7 +23,7 @@ pub fn say(node: &Node) {
         appendfsync = crate::config::table::show_fsync(&config.appendfsync),
         replication_factor = config.replication_factor,
         formed = node.has_formed(),
-        "Gyre starts"
+        "starting Gyre"
     );
     let (available, taken) = (memory::available(), config.memory_taken());
     tracing::info!(
@@ -36,7 +36,7 @@ pub fn say(node: &Node) {
     );
     if taken > available {
         tracing::warn!(
-            "caches and memtables may take more memory than there is: lower memory, or the sizes that were given"
+            "caches and memtables may exceed the available memory: lower `memory`, or the sizes that are set explicitly"
         );
     }
     for remark in remarks(&config) {
@@ -50,12 +50,12 @@ fn remarks(config: &Config) -> Vec<String> {
     let open = !config.bind.are_loopback() && config.requirepass.is_empty();
     if open && config.protected_mode {
         remarks.push(
-            "no password is set: clients from other machines are turned away (see protected-mode)".into(),
+            "no password is set: clients from other machines are rejected (see protected-mode)".into(),
         );
     }
     if open && !config.protected_mode {
         remarks.push(format!(
-            "anyone who reaches {} port {} can read and write everything",
+            "no password is set and protected-mode is off: any client that can reach {} port {} can read and write all data",
             config.bind,
             config.client_port()
         ));
@@ -77,9 +77,9 @@ mod tests {
     fn remarks_name_what_is_unprotected() {
         let loopback = Config { bind: Addresses::parse("127.0.0.1 ::1").unwrap(), ..Config::default() };
         assert!(remarks(&loopback).is_empty());
-        assert!(remarks(&Config::default())[0].contains("turned away"));
+        assert!(remarks(&Config::default())[0].contains("rejected"));
         let open = Config { protected_mode: false, ..Config::default() };
-        assert!(remarks(&open)[0].contains("anyone"));
+        assert!(remarks(&open)[0].contains("any client"));
         let guarded = Config { requirepass: Secret::new("p"), ..Config::default() };
         assert!(remarks(&guarded).is_empty());
         let seeds = vec![Endpoint::new("localhost", 1)];

@@ -16,7 +16,7 @@ use crate::operator::{backup, dev, import, manual, status};
 /// Maximum number of nodes for `gyre dev`.
 const DEV_NODES_MAX: u16 = 64;
 const NEW_CLUSTER: &str = "new-cluster";
-const NODE_HELP: &str = "Its id, as many digits as tell it apart, or its address";
+const NODE_HELP: &str = "The node's ID, a unique prefix of the ID, or its address";
 /// The environment variable for the password, as in redis-cli.
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
@@ -70,7 +70,7 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
                 backup::take(&target(matches), &directory(matches)).map_err(|error| error.to_string())
             }
             Some(("restore", matches)) => {
-                backup::restore(&target(matches), &directory(matches), matches.get_flag("revive"))
+                backup::restore(&target(matches), &directory(matches), matches.get_flag("allow-resurrection"))
                     .map_err(|error| error.to_string())
             }
             Some(("manual", matches)) => {
@@ -142,19 +142,19 @@ fn command() -> Command {
         .subcommand(server_command())
         .subcommand(dev_command())
         .subcommand(status_command())
-        .subcommand(client_command("ring", "Show which nodes keep which slots"))
+        .subcommand(client_command("ring", "Show the replicas of each slot range"))
         .subcommand(topology_command())
         .subcommand(ring_command(
             "decommission",
-            "Have the node hand on what it owns, and leave the cluster for good",
+            "Transfer a node's data to the other nodes and remove it from the cluster permanently",
         ))
         .subcommand(
-            ring_command("remove", "Have the cluster go on without a dead node: others copy what it owned")
+            ring_command("remove", "Remove a dead node and re-replicate its data from the remaining replicas")
                 .arg(Arg::new("node").value_name("NODE").required(true).help(NODE_HELP)),
         )
-        .subcommand(client_command("hints", "Show what a node keeps for nodes that missed it"))
-        .subcommand(client_command("hot", "Show the keys that are asked for most, in the whole cluster"))
-        .subcommand(client_command("top", "Show nodes, commands, hot keys and slow commands, live"))
+        .subcommand(client_command("hints", "Show the hints that a node holds for other nodes (hinted handoff)"))
+        .subcommand(client_command("hot", "Show the most frequently accessed keys in the cluster"))
+        .subcommand(client_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
         .subcommand(repair_command())
         .subcommand(import_command())
         .subcommand(Command::new(import::SUPERVISOR_COMMAND).hide(true))
@@ -163,8 +163,8 @@ fn command() -> Command {
         .subcommand(restore_command())
         .subcommand(
             Command::new("manual")
-                .about("Write man pages, and completions for bash, fish and zsh")
-                .arg(directory_argument("Below which, such as /usr/local/share")),
+                .about("Generate man pages, and shell completions for bash, fish and zsh")
+                .arg(directory_argument("Installation directory, such as /usr/local/share")),
         )
         .subcommand(Command::new("version").about("Show the version"))
 }
@@ -173,7 +173,7 @@ fn server_command() -> Command {
     let file = Arg::new("config")
         .long("config")
         .value_name("FILE")
-        .help("TOML file of settings under the same names [env: GYRE_CONFIG]");
+        .help("TOML configuration file; its keys are the names of these flags [env: GYRE_CONFIG]");
     let defaults = Config::default();
     let settings = SETTINGS.iter().map(|setting| {
         let default = match (setting.default_rule(), (setting.read)(&defaults)) {
@@ -193,14 +193,13 @@ fn server_command() -> Command {
         .about("Run one node")
         .arg(file)
         .arg(Arg::new(NEW_CLUSTER).long(NEW_CLUSTER).action(ArgAction::SetTrue).help(
-            "The data directory is a copy of a node's: begin a cluster of its own with its data, to try a backup",
+            "Bootstrap a new cluster from a copy of a node's data directory, for example to test a backup",
         ))
         .args(settings)
         .after_help(
-            "Every setting may also stand in the environment (--max-clock-drift as GYRE_MAX_CLOCK_DRIFT) and in the \
-             TOML file. A flag wins over the environment, the environment over the file.\n\n\
-             One node alone works like redis-server; for a cluster start every node with the same --seeds, and with \
-             the same --cluster-secret when they are on different machines.",
+            "Every setting can also be given as an environment variable (GYRE_MAX_CLOCK_DRIFT for --max-clock-drift) or in the TOML file. \
+             Flags override the environment, which overrides the file.\n\nA single node works like redis-server. To run a cluster, start \
+             every node with the same --seeds, and with the same --cluster-secret if the nodes are on different machines.",
         )
 }
 
@@ -217,14 +216,14 @@ fn in_units(text: &str) -> String {
 
 fn dev_command() -> Command {
     Command::new("dev")
-        .about("Run a whole cluster on this machine, for trying things out")
+        .about("Run a local cluster for development and testing")
         .arg(
             Arg::new("nodes")
                 .long("nodes")
                 .value_name("N")
                 .default_value("3")
                 .value_parser(value_parser!(u16).range(1..=i64::from(DEV_NODES_MAX)))
-                .help("How many nodes"),
+                .help("Number of nodes"),
         )
         .arg(
             Arg::new("port")
@@ -232,7 +231,7 @@ fn dev_command() -> Command {
                 .value_name("PORT")
                 .default_value("6379")
                 .value_parser(value_parser!(u16).range(1..))
-                .help("Port of the first node; the others follow. Peer ports are 10000 higher"),
+                .help("Client port of the first node; the others use consecutive ports. Peer ports are 10000 higher"),
         )
         .arg(
             Arg::new("dir")
@@ -240,27 +239,27 @@ fn dev_command() -> Command {
                 .value_name("DIR")
                 .default_value(".gyre/dev")
                 .value_parser(value_parser!(PathBuf))
-                .help("Where data and logs live; kept between runs"),
+                .help("Directory for data and logs, which are kept between runs"),
         )
         .arg(
             Arg::new("tls")
                 .long("tls")
                 .action(ArgAction::SetTrue)
-                .help("Clients and nodes speak TLS only, with certificates of a test CA below --dir"),
+                .help("Require TLS for clients and between nodes, with a test CA and certificate generated in --dir"),
         )
         .arg(
             Arg::new("flags")
                 .value_name("SERVER FLAGS")
                 .last(true)
                 .num_args(0..)
-                .help("Further flags for every node, after --"),
+                .help("Additional `gyre server` flags for every node, after --"),
         )
 }
 
 fn status_command() -> Command {
-    client_command("status", "Show the nodes of a cluster: state, address, share of the ring").arg(
+    client_command("status", "Show the cluster's health, and each node's state, address and share of the ring").arg(
         Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
-            "Tell by the exit code whether any one node may stop now: 0 if every key can still be read and written then",
+            "Exit with status 0 only if every key would remain readable and writable after stopping any one node",
         ),
     )
 }
@@ -271,41 +270,41 @@ fn repair_command() -> Command {
         .value_name("N")
         .value_parser(value_parser!(u16).range(..i64::from(gyre_storage::SLOTS)))
         .conflicts_with("all")
-        .help("Only this slot, by all of its replicas");
-    let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help("Everything, by all nodes");
-    client_command("repair", "Make a node's replicas equal now, rather than when that is due")
+        .help("Repair only this slot, on all of its replicas");
+    let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help("Repair all slots on all nodes");
+    client_command("repair", "Run anti-entropy repair between a node and its peers now")
         .arg(slot)
         .arg(all)
         .args_conflicts_with_subcommands(true)
-        .subcommand(client_command("status", "Show what repair does and has done"))
+        .subcommand(client_command("status", "Show the progress and statistics of anti-entropy repair"))
 }
 
 fn import_command() -> Command {
     let source = Arg::new("source").value_name("SOURCE").required(true).help(
-        "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// with TLS), a dump.rdb, an appendonly.aof, or the appendonlydir of Redis 7",
+        "redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE] (rediss:// for TLS), a dump.rdb, an appendonly.aof, or a Redis 7 appendonlydir",
     );
     let keep = Arg::new("keep").long("keep").action(ArgAction::SetTrue);
-    target_command("import", "Bring all keys over from Redis")
+    target_command("import", "Import all keys from a Redis server or file")
         .arg(source)
-        .arg(keep.help("Leave keys as they are that are there already, instead of replacing them"))
+        .arg(keep.help("Keep existing keys instead of replacing them"))
 }
 
 fn export_command() -> Command {
     let file = Arg::new("file").value_name("FILE").required(true).value_parser(value_parser!(PathBuf));
-    target_command("export", "Write all keys into a dump file that redis-server loads")
-        .arg(file.help("The file, such as dump.rdb; one that is there is replaced"))
+    target_command("export", "Export all keys to an RDB file that redis-server can load")
+        .arg(file.help("Output file, such as dump.rdb; an existing file is replaced"))
 }
 
 fn backup_command() -> Command {
-    target_command("backup", "Copy what all nodes hold to this machine, while they run")
-        .arg(directory_argument("Where backups are kept; files that the last one has are not fetched again"))
+    target_command("backup", "Take an online backup of the cluster")
+        .arg(directory_argument("Backup directory on this machine; files that the previous backup already has are not downloaded again"))
 }
 
 fn restore_command() -> Command {
-    let revive = Arg::new("revive").long("revive").action(ArgAction::SetTrue);
-    target_command("restore", "Give a cluster what a backup holds; later writes and deletions win")
-        .arg(directory_argument("One backup, or where backups are kept: then the newest"))
-        .arg(revive.help("Go on though the backup is so old that what was deleted since may come back"))
+    let revive = Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
+    target_command("restore", "Restore a backup into a cluster; later writes and deletes take precedence")
+        .arg(directory_argument("A backup, or a directory of backups to restore the newest one from"))
+        .arg(revive.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
 
 fn directory_argument(help: &'static str) -> Arg {
@@ -334,16 +333,16 @@ fn topology_command() -> Command {
             .value_name("[NODE] NAME=VALUE")
             .num_args(1..=3)
             .required(true)
-            .help("rf=N, or a node's id or address followed by vnodes=N, rack=NAME or both"),
+            .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
     );
-    ring_command("topology", "Show how the ring changes")
+    ring_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
-        .subcommand(ring_command("cancel", "Leave the ring as it is: nobody joins or leaves"))
+        .subcommand(ring_command("cancel", "Cancel pending ring transitions, so that no node joins or leaves"))
         .subcommand(set)
         .subcommand(
             ring_command(
                 "recover",
-                "Go on without nodes that are lost for good, though they were half of the owners or more. What only they had is lost",
+                "Force the removal of permanently lost nodes that were half or more of the owners. Data that only they stored is lost",
             )
             .arg(Arg::new("without").long("without").value_name("NODE").num_args(1..).required(true).help(NODE_HELP)),
         )
@@ -385,7 +384,7 @@ fn output(matches: &ArgMatches) -> status::topology::Output {
 fn ring_command(name: &'static str, about: &'static str) -> Command {
     let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
     client_command(name, about)
-        .arg(wait.help("End only once the ring is as it is wanted; on a terminal orders do so anyway"))
+        .arg(wait.help("Wait until rebalancing has completed; on a terminal, commands that change the ring wait by default"))
 }
 
 fn client_command(name: &'static str, about: &'static str) -> Command {
@@ -403,7 +402,7 @@ fn target_command(name: &'static str, about: &'static str) -> Command {
                 .long("host")
                 .value_name("HOST")
                 .default_value("127.0.0.1")
-                .help("Host of any node"),
+                .help("Host of the node to connect to"),
         )
         .arg(
             Arg::new("port")
@@ -412,19 +411,19 @@ fn target_command(name: &'static str, about: &'static str) -> Command {
                 .value_name("PORT")
                 .default_value("6379")
                 .value_parser(value_parser!(u16).range(1..))
-                .help("Its client port"),
+                .help("Client port of that node"),
         )
         .arg(
             Arg::new("user")
                 .long("user")
                 .value_name("NAME")
-                .help("Who asks; `default` unless given (ACL SETUSER)"),
+                .help("ACL user to authenticate as; `default` if omitted"),
         )
         .arg(
             Arg::new("password")
                 .long("password")
                 .value_name("PASSWORD")
-                .help(format!("The password; better in {PASSWORD_VARIABLE}, which other users cannot see")),
+                .help(format!("Password; prefer the {PASSWORD_VARIABLE} environment variable, which other users cannot see")),
         )
         .args(tls_arguments())
 }
@@ -437,11 +436,11 @@ fn tls_arguments() -> [Arg; 5] {
     };
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     [
-        flag("tls").help("Speak TLS"),
-        file("cacert", "Whom to trust, in PEM; the system's CAs unless given"),
-        file("cert", "The certificate to show, in PEM").requires("key"),
-        file("key", "Its key, in PEM").requires("cert"),
-        flag("insecure").requires("tls").help("Take whatever certificate the node shows"),
+        flag("tls").help("Connect with TLS"),
+        file("cacert", "Trusted CA certificates (PEM); the system's CAs if omitted"),
+        file("cert", "Client certificate (PEM)").requires("key"),
+        file("key", "Private key of the client certificate (PEM)").requires("cert"),
+        flag("insecure").requires("tls").help("Do not verify the node's certificate"),
     ]
 }
 
@@ -492,7 +491,7 @@ mod tests {
             assert!(help.contains(&format!("--{} ", setting.name)), "{}", setting.name);
         }
         assert!(
-            help.contains("[default: 256mb]") && help.contains("[default: one less than there are cores]")
+            help.contains("[default: 256mb]") && help.contains("[default: number of cores minus 1]")
         );
     }
 

@@ -120,10 +120,10 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
 
 fn node(out: &mut Families, gauges: &Gauges) {
     let info = [("version", gauges.version), ("node", gauges.node.as_str())];
-    out.gauges("gyre_node_info", "The node; always 1.", [(&info[..], 1)]);
-    out.gauge("gyre_uptime_seconds", "Seconds since the start.", gauges.uptime_seconds);
-    out.gauge("gyre_ring_formed", "1 when the ring has formed.", u64::from(gauges.ring_formed));
-    let (now, help) = (gauges.health.word, "1 for what this node is, 0 for all else; why, /healthz says.");
+    out.gauges("gyre_node_info", "The node's ID and version; always 1.", [(&info[..], 1)]);
+    out.gauge("gyre_uptime_seconds", "Seconds since the node started.", gauges.uptime_seconds);
+    out.gauge("gyre_ring_bootstrapped", "1 once the cluster has bootstrapped.", u64::from(gauges.ring_formed));
+    let (now, help) = (gauges.health.word, "1 for the node's current health state, 0 for the others; /healthz gives the reason.");
     let states = Word::ALL.map(|word| ([("state", word.name())], u64::from(word == now)));
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
     let without = gauges.health.coverage.assigned - gauges.health.coverage.ok;
@@ -133,30 +133,30 @@ fn node(out: &mut Families, gauges: &Gauges) {
         without.into(),
     );
     out.gauge("gyre_ring_members", "Members of the ring.", gauges.ring_members);
-    out.gauge("gyre_ring_epoch", "How often the ring has changed, in steps.", gauges.ring_epoch);
+    out.gauge("gyre_ring_epoch", "Epoch of the ring, which increases with each step of a ring transition.", gauges.ring_epoch);
     let (percent, bytes) = (gauges.ring_progress.percent(), gauges.ring_progress.bytes);
     out.gauge(
-        "gyre_ring_filled_percent",
-        "How much of its part this node has for the ring's change.",
+        "gyre_ring_streamed_percent",
+        "This node's streaming progress in the current ring transition.",
         percent.into(),
     );
-    out.gauge("gyre_ring_filled_bytes", "How many bytes it has received for that.", bytes);
+    out.gauge("gyre_ring_streamed_bytes", "Bytes streamed to this node in the current ring transition.", bytes);
     let poisoned = u64::from(gauges.store_poisoned);
-    out.gauge("gyre_store_poisoned", "1 when the store refuses writes after a failed sync.", poisoned);
+    out.gauge("gyre_store_poisoned", "1 when the store rejects writes after a failed sync.", poisoned);
 }
 
 fn clients(out: &mut Families, metrics: &Metrics, gauges: &Gauges) {
     let totals = metrics.totals_since_start();
     out.gauge("gyre_client_connections", "Open client connections.", gauges.connections);
-    out.counter("gyre_client_connections_total", "Client connections accepted.", gauges.connections_accepted);
+    out.counter("gyre_client_connections_accepted_total", "Client connections accepted.", gauges.connections_accepted);
     let refused = gauges.connections_refused;
     out.counter(
-        "gyre_client_connections_refused_total",
-        "Client connections refused by maxclients.",
+        "gyre_client_connections_rejected_total",
+        "Client connections rejected by maxclients or protected mode.",
         refused,
     );
     out.counter(
-        "gyre_client_connections_overflowed_total",
+        "gyre_client_output_limit_disconnects_total",
         "Client connections closed by client-output-buffer-limit.",
         gauges.connections_overflowed,
     );
@@ -164,18 +164,18 @@ fn clients(out: &mut Families, metrics: &Metrics, gauges: &Gauges) {
     let names = [("channel", channels), ("pattern", patterns), ("shard", shards)];
     let names = names.map(|(kind, names)| ([("kind", kind)], names as u64));
     out.gauges(
-        "gyre_pubsub_names",
-        "Names that clients of this node listen to.",
+        "gyre_pubsub_subscriptions",
+        "Channels, patterns and shard channels that this node's clients subscribe to.",
         names.iter().map(|(labels, names)| (&labels[..], *names)),
     );
     out.counter(
-        "gyre_pubsub_dropped_total",
-        "Published messages that a full link, or a worker with too much to do, did not take.",
+        "gyre_pubsub_dropped_messages_total",
+        "Pub/sub messages dropped because a peer's or a worker's queue was full.",
         gauges.messages_dropped,
     );
-    out.counter("gyre_client_received_bytes_total", "Bytes that clients sent.", totals.bytes_in);
-    out.counter("gyre_key_hits_total", "Keys that clients read and that were there.", totals.hits);
-    out.counter("gyre_key_misses_total", "Keys that clients read and that were not there.", totals.misses);
+    out.counter("gyre_client_received_bytes_total", "Bytes received from clients.", totals.bytes_in);
+    out.counter("gyre_key_hits_total", "Reads of keys that existed.", totals.hits);
+    out.counter("gyre_key_misses_total", "Reads of keys that did not exist.", totals.misses);
     out.counter("gyre_client_sent_bytes_total", "Bytes sent to clients.", totals.bytes_out);
     let errors = metrics.public_errors();
     let by_code: Vec<_> = errors.iter().map(|(code, count)| ([("code", *code)], *count)).collect();
@@ -196,18 +196,18 @@ fn commands(out: &mut Families, commands: &[CommandStats]) {
     out.counters("gyre_commands_total", "Commands executed.", each(|command| command.calls));
     out.counters(
         "gyre_commands_failed_total",
-        "Commands that answered an error.",
+        "Commands that returned an error.",
         each(|command| command.failed),
     );
     out.counters(
         "gyre_commands_rejected_total",
-        "Commands refused before execution.",
+        "Commands rejected before execution.",
         each(|command| command.rejected),
     );
     let latencies = used.iter().map(|(labels, command)| histogram(&labels[..], command));
     out.family(
         "gyre_command_duration_seconds",
-        "From the arrival of a command to its answer.",
+        "Time from the arrival of a command to its reply.",
         MetricType::HISTOGRAM,
         latencies.collect(),
     );
@@ -259,7 +259,7 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
     ];
     out.counters("gyre_read_repairs_total", "Rows sent to replicas that a read found stale.", repairs);
     let retries = sum(|worker| worker.speculative_retries);
-    out.counter("gyre_speculative_retries_total", "Reads that asked a further replica for speed.", retries);
+    out.counter("gyre_speculative_retries_total", "Reads that sent a hedged request to an additional replica.", retries);
     let recovered = [
         (&[("decision", "commit")][..], sum(|worker| worker.recovered_commits)),
         (&[("decision", "abort")][..], sum(|worker| worker.recovered_aborts)),
@@ -270,88 +270,88 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
         recovered,
     );
     let many = sum(|worker| worker.siblings_many);
-    out.counter("gyre_siblings_many_total", "Writes with a context that left 25 siblings or more.", many);
+    out.counter("gyre_sibling_warnings_total", "Writes with a causal context that left 25 or more siblings.", many);
     let merged = sum(|worker| worker.siblings_merged);
     out.counter(
-        "gyre_siblings_merged_total",
-        "Writes with a context that kept only the newest sibling.",
+        "gyre_sibling_limit_exceeded_total",
+        "Writes with a causal context that exceeded the sibling limit and kept only the newest sibling.",
         merged,
     );
     let dropped = sum(|worker| worker.siblings_dropped);
-    out.counter("gyre_siblings_dropped_total", "Siblings that these writes dropped.", dropped);
+    out.counter("gyre_siblings_dropped_total", "Siblings dropped because of the sibling limit.", dropped);
     let forwarded = sum(|worker| worker.forwarded);
-    out.counter("gyre_forwarded_total", "Read-modify-writes sent to the key's primary.", forwarded);
-    out.counter("gyre_served_total", "Requests served as a replica.", sum(|worker| worker.served));
+    out.counter("gyre_rmw_forwarded_total", "Read-modify-writes sent to the key's primary.", forwarded);
+    out.counter("gyre_replica_requests_total", "Requests served as a replica.", sum(|worker| worker.served));
     let stood_in = sum(|worker| worker.stood_in);
     out.counter(
         "gyre_sloppy_writes_total",
-        "Rows written with nodes standing in for replicas that were down.",
+        "Rows written with fallbacks in place of replicas that were down.",
         stood_in,
     );
     let silent = sum(|worker| worker.fallen_silent);
     out.counter(
-        "gyre_peers_silent_total",
-        "How often a worker stopped asking a peer whose link stood still.",
+        "gyre_peers_unresponsive_total",
+        "Times that a worker began to skip a peer because its connection had stalled.",
         silent,
     );
     let (overtaken, help) = (
         sum(|worker| worker.overtaken),
-        "Writes that were stamped anew: an earlier one had a clock that was ahead, or a change had not seen them.",
+        "Writes resent with a new version because of clock skew or a concurrent read-modify-write.",
     );
-    out.counter("gyre_writes_overtaken_total", help, overtaken);
+    out.counter("gyre_writes_superseded_total", help, overtaken);
     out.counter(
-        "gyre_changes_repeated_total",
-        "Read-modify-writes tried again, since the other replicas held something else than their leader.",
+        "gyre_rmw_retries_total",
+        "Read-modify-writes retried after a compare-and-set conflict between the primary and other replicas.",
         sum(|worker| worker.repeated),
     );
     let late = sum(|worker| worker.hints_late);
-    out.counter("gyre_hints_late_total", "Hints for replicas that were alive and did not acknowledge.", late);
+    out.counter("gyre_write_timeout_hints_total", "Hints stored for live replicas that did not acknowledge a write.", late);
 }
 
 fn hints(out: &mut Families, gauges: &Gauges) {
     let HintCounts { bytes, kept, replayed, dropped, expired, forgotten } = gauges.hints;
-    out.gauge("gyre_hint_bytes", "Bytes that hints take, about.", bytes);
-    let ends = [("kept", kept), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
+    out.gauge("gyre_hint_bytes", "Approximate size of the stored hints.", bytes);
+    let ends = [("stored", kept), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
     let ends = ends.map(|(event, count)| ([("event", event)], count));
     out.counters(
         "gyre_hints_total",
-        "Hints kept, replayed, not kept for want of room or after the window, and removed after it.",
+        "Hints by event: kept (stored), replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
         ends.iter().map(|(labels, count)| (&labels[..], *count)),
     );
-    let help = "Keys kept for other nodes and removed once these had them.";
-    out.counter("gyre_hint_keys_forgotten_total", help, forgotten);
+    let help = "Keys stored as a fallback and removed after hinted handoff.";
+    out.counter("gyre_hint_keys_removed_total", help, forgotten);
     let targets: Vec<_> =
         gauges.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
     let labelled: Vec<_> =
         targets.iter().map(|(node, target)| ([("peer", node.as_str())], *target)).collect();
     let each = |value: fn(&TargetStatus) -> u64| labelled.iter().map(move |(l, t)| (&l[..], value(t)));
-    out.gauges("gyre_hint_keys", "Keys of which the peer misses rows.", each(|target| target.keys));
+    out.gauges("gyre_hint_keys", "Keys with hints for the peer.", each(|target| target.keys));
     out.gauges(
-        "gyre_hint_oldest_seconds",
+        "gyre_hint_oldest_age_seconds",
         "Age of the oldest hint for the peer.",
         each(|target| target.oldest_ms / 1_000),
     );
     let rate = each(|target| target.rate);
-    out.gauges("gyre_hint_replay_keys_per_second", "Keys handed over to the peer lately.", rate);
+    out.gauges("gyre_hint_replay_keys_per_second", "Recent rate of hinted handoff to the peer.", rate);
 }
 
 fn eviction(out: &mut Families, status: &EvictionStatus) {
     out.counter(
         "gyre_evicted_keys_total",
-        "Keys that this node has evicted, for all replicas.",
+        "Keys that this node has evicted on behalf of all their replicas.",
         status.evicted,
     );
-    out.gauge("gyre_used_data_bytes", "Keys and values of this node; 0 without max-data.", status.bytes);
+    out.gauge("gyre_used_data_bytes", "Size of this node's keys and values; 0 unless max-data is set.", status.bytes);
 }
 
 fn sweeping(out: &mut Families, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
-    out.counter("gyre_sweep_due_total", "Entries of the expiry index that the sweeper found due.", due);
-    out.counter("gyre_sweep_swept_total", "Expired rows whose values the sweeper has freed.", swept);
-    out.counter("gyre_sweep_freed_bytes_total", "Bytes of these values.", bytes_freed);
+    out.counter("gyre_expiry_sweep_due_entries_total", "Entries of the expiry index that the sweeper found due.", due);
+    out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
+    out.counter("gyre_expiry_sweep_freed_bytes_total", "Bytes of expired values that the sweeper has freed.", bytes_freed);
     let help =
-        "For how long the oldest row not swept yet had been due, as of the last step; 0 when none is left.";
-    out.gauge("gyre_sweep_lag_seconds", help, lag_ms / 1_000);
+        "Time since the oldest unswept row expired, as of the sweeper's last step; 0 if there is none.";
+    out.gauge("gyre_expiry_sweep_lag_seconds", help, lag_ms / 1_000);
 }
 
 fn level_name(level: Consistency) -> &'static str {
@@ -367,15 +367,15 @@ fn peers(out: &mut Families, peers: &[PeerGauges]) {
     let each = |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, p)| (&labels[..], value(p)));
     out.gauges("gyre_peer_up", "1 when the peer is connected.", each(|peer| u64::from(peer.up)));
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
-    out.real_gauges("gyre_peer_phi", "How suspicious the silence of the peer is; 8 is dead by default.", phi);
+    out.real_gauges("gyre_peer_phi", "Phi accrual suspicion level of the peer; it is marked down above phi-threshold (default 8).", phi);
     clock::add_peers(out, peers);
     let suspicions = each(|peer| peer.suspicions);
-    out.counters("gyre_peer_suspicions_total", "How often gossip took the peer for dead.", suspicions);
+    out.counters("gyre_peer_suspicions_total", "Times that the failure detector marked the peer as down.", suspicions);
     let queued = each(|peer| peer.queued_bytes);
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
     out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", each(|peer| peer.sent_bytes));
     let dropped = each(|peer| peer.dropped);
-    out.counters("gyre_peer_dropped_total", "Messages dropped because the queue was full.", dropped);
+    out.counters("gyre_peer_dropped_messages_total", "Messages dropped because the queue was full.", dropped);
 }
 
 #[cfg(test)]
@@ -413,7 +413,7 @@ mod tests {
         ] {
             assert!(has_line(&text, line), "{line} is missing from\n{text}");
         }
-        assert!(!text.contains("append"), "commands that nobody used are left out");
+        assert!(!text.contains("append"), "unused commands are omitted");
     }
 
     #[test]
@@ -429,22 +429,22 @@ mod tests {
         gauges.store.engine.files_at_level = vec![4, 0];
         let text = render(&Metrics::new(1), &gauges);
         for line in [
-            "gyre_ring_formed 1",
+            "gyre_ring_bootstrapped 1",
             "gyre_health{state=\"ok\"} 1",
             "gyre_health{state=\"unavailable\"} 0",
             "gyre_ring_members 3",
-            "gyre_ring_filled_percent 25",
+            "gyre_ring_streamed_percent 25",
             "gyre_peer_queued_bytes{peer=\"abc\"} 77",
             "gyre_rocksdb_files{level=\"0\"} 4",
             "gyre_operations_total{operation=\"write\",consistency=\"quorum\",outcome=\"timeout\"} 0",
             "gyre_read_repairs_total{mode=\"blocking\"} 0",
             "gyre_repair_rows_total{direction=\"in\"} 5",
-            "gyre_repair_oldest_unverified_seconds 61",
-            "gyre_sweep_swept_total 8",
-            "gyre_sweep_lag_seconds 12",
-            "gyre_purge_keys_total 21",
-            "gyre_purge_rows_total 22",
-            "gyre_purge_horizon_age_seconds 300000",
+            "gyre_repair_age_seconds 61",
+            "gyre_expiry_sweep_rows_total 8",
+            "gyre_expiry_sweep_lag_seconds 12",
+            "gyre_tombstone_gc_purged_keys_total 21",
+            "gyre_tombstone_gc_purged_rows_total 22",
+            "gyre_tombstone_gc_watermark_age_seconds 300000",
         ] {
             assert!(has_line(&text, line), "{line} is missing from\n{text}");
         }

@@ -69,13 +69,13 @@ pub enum StatusError {
     #[error("{host}:{port}: {reason}")]
     Node { host: String, port: u16, reason: String },
     /// Some key would become unreadable or unwritable if one more node stopped.
-    #[error("no node may stop now: {reason}")]
+    #[error("it is not safe to stop a node now: {reason}")]
     CannotStop { reason: String },
     /// Anti-entropy is incomplete because some replicas are down.
-    #[error("not everything was compared, since these replicas are down: {down}")]
+    #[error("the repair is incomplete, because these replicas are down: {down}")]
     NotCompared { down: String },
     /// Writing to standard output failed.
-    #[error("cannot print: {0}")]
+    #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),
 }
 
@@ -149,12 +149,12 @@ impl Target {
 /// Replaces a well-known error with a message that names its cause or remedy.
 fn explain(error: &str) -> String {
     let hint = match error {
-        error if error.contains("NOAUTH") => "this node asks for a password: --password, or REDISCLI_AUTH",
+        error if error.contains("NOAUTH") => "this node requires a password: use --password or REDISCLI_AUTH",
         error if error.contains("WRONGPASS") => "the password is wrong",
-        error if error.contains("Resource temporarily unavailable") => "it does not answer in time",
-        error if error.contains("InvalidContentType") => "that port does not speak TLS",
+        error if error.contains("Resource temporarily unavailable") => "the node did not reply in time",
+        error if error.contains("InvalidContentType") => "that port does not use TLS",
         // 21 is the first byte of a TLS alert record.
-        error if error.contains("Unexpected `21`") => "that port speaks TLS: --tls",
+        error if error.contains("Unexpected `21`") => "that port requires TLS: use --tls",
         error if error.contains("unexpected end of file") => {
             "the other end closed the connection: the node has stopped, or that port is for peers and not for clients"
         }
@@ -234,14 +234,14 @@ fn status_text(status: &Json) -> String {
         (field(status, "state"), field(status, "epoch"), field(status, "replication-factor"));
     text += &format!("State    {state}: {}\n", field(status, "reason"));
     text += &format!("Ring     epoch {epoch}, replication factor {factor}\n");
-    text += &match field(status, "change").as_str() {
+    text += &match field(status, "transition").as_str() {
         "-" => String::new(),
         change => format!("Change   {change}\n"),
     };
-    text += &format!("Asked    node {}, up {} s\n", field(status, "node"), field(status, "uptime-seconds"));
+    text += &format!("Queried  node {}, up {} s\n", field(status, "node"), field(status, "uptime-seconds"));
     text += &match field(status, "oldest-unverified-seconds").as_str() {
-        "-" => "Nobody else keeps what this node keeps\n".to_string(),
-        oldest => format!("Longest that a slot was not compared with the other replicas: {oldest} s\n"),
+        "-" => "No other node replicates this node's data\n".to_string(),
+        oldest => format!("Oldest unrepaired range: {oldest} s\n"),
     };
     text += &purging_text(status);
     let warnings = status.get("warnings").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
@@ -279,23 +279,24 @@ fn status_text(status: &Json) -> String {
         ]
     });
     text += &table(&header, rows);
-    text += "\nU up, D down; N normal, J joining, L left, F its store has failed, R its disk is full: it is read only. PRIMARY, OWNS: share of the slots a node leads, and keeps.
-PHI: how suspicious its silence is (phi-threshold is dead). SKEW: how far its wall clock is ahead of the asked node's.\n";
+    text += "\nU up, D down; N normal, J joining, L left, F store failed, R read-only (disk full).\n";
+    text += "PRIMARY, OWNS: share of the slots for which the node is the primary, and a replica.\n";
+    text += "PHI: suspicion level; down above phi-threshold. SKEW: how far its clock is ahead of the queried node's.\n";
     text
 }
 
 /// The status line on tombstone GC.
 fn purging_text(status: &Json) -> String {
     let grace = field(status, "tombstone-grace-seconds");
-    let horizon = match status.get("purge-horizon-seconds").and_then(Json::as_u64) {
-        Some(seconds) => format!("gone if older than {seconds} s"),
-        None => "none is gone yet".into(),
+    let horizon = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {
+        Some(seconds) => format!("purges tombstones older than {seconds} s"),
+        None => "nothing purged yet".into(),
     };
-    let held_up = match field(status, "purge-held-up-by").as_str() {
+    let held_up = match field(status, "gc-blocked-by").as_str() {
         "-" => String::new(),
-        nodes => format!("; held up by {nodes}"),
+        nodes => format!("; blocked by {nodes}"),
     };
-    format!("Records of deletions: {horizon} (tombstone-grace {grace} s){held_up}\n")
+    format!("Tombstone GC: {horizon} (tombstone-grace {grace} s){held_up}\n")
 }
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
@@ -338,7 +339,7 @@ fn ring_text(ring: &Json) -> String {
     });
     let factor = field(ring, "replication-factor");
     let mut text = format!("Epoch {}, replication factor {factor}, ", field(ring, "epoch"));
-    text += &format!("{} ranges of equal replicas\n\n", ranges.len());
+    text += &format!("{} slot ranges\n\n", ranges.len());
     text += &table(&["FIRST", "LAST", "PRIMARY", "OTHER REPLICAS"], rows);
     text
 }
@@ -348,16 +349,16 @@ fn hints_text(hints: &Json) -> String {
     let mut text = format!("Node     {node}, {bytes} bytes of {max}\n");
     let count = |name| field(hints, name);
     text += &format!(
-        "Hints    {} kept, {} replayed, {} dropped, {} expired; {} keys forgotten since the start\n\n",
-        count("kept"),
+        "Hints    {} stored, {} replayed, {} dropped, {} expired; {} fallback keys deleted since startup\n\n",
+        count("stored"),
         count("replayed"),
         count("dropped"),
         count("expired"),
-        count("forgotten")
+        count("fallback-keys-deleted")
     );
     let targets = hints.get("targets").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
     if targets.is_empty() {
-        return text + "No node misses anything that this one knows of.\n";
+        return text + "This node holds no hints.\n";
     }
     let header = ["", "ADDRESS", "KEYS", "BYTES", "OLDEST s", "KEYS/s", "REPLAYED", "FAILURES", "NODE"];
     let rows = targets.iter().map(|target| {
@@ -369,7 +370,7 @@ fn hints_text(hints: &Json) -> String {
         let mark = if is_up { "U" } else { "D" }.to_string();
         [mark, address, keys, bytes, oldest, rate, replayed, failures, id]
     });
-    text + &table(&header, rows) + "\nU up and being served, D down.\n"
+    text + &table(&header, rows) + "\nU up (hints are being replayed), D down.\n"
 }
 
 /// Renders a table whose columns are as wide as their widest cell.
@@ -426,14 +427,14 @@ mod tests {
         let status = map(&[
             ("cluster-name", bulk("gyre")),
             ("warnings", warnings),
-            ("change", bulk("fill: 25 %, 2 MiB copied")),
+            ("transition", bulk("fill: 25 %, 2 MiB copied")),
             ("nodes", nodes),
-            ("purge-horizon-seconds", Value::Int(400_000)),
-            ("purge-held-up-by", held_up),
+            ("gc-watermark-age-seconds", Value::Int(400_000)),
+            ("gc-blocked-by", held_up),
             ("tombstone-grace-seconds", Value::Int(259_200)),
         ]);
         let text = status_text(&json(&status));
-        let line = "Records of deletions: gone if older than 400000 s (tombstone-grace 259200 s); held up by 127.0.0.1:6380";
+        let line = "Tombstone GC: purges tombstones older than 400000 s (tombstone-grace 259200 s); blocked by 127.0.0.1:6380";
         assert!(text.lines().any(|have| have == line), "{text}");
         assert!(text.contains("\nChange   fill: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");
@@ -478,7 +479,7 @@ mod tests {
             text.lines().find(|line| line.starts_with('U')).unwrap().split_whitespace().collect();
         assert_eq!(words, ["U", "a:1", "12", "900", "61", "2000", "77", "0", "00ab"]);
         let none = hints_text(&json(&map(&[("targets", Value::Array(Vec::new()))])));
-        assert!(none.contains("No node misses anything"), "{none}");
+        assert!(none.contains("holds no hints"), "{none}");
     }
 
     #[test]

@@ -119,7 +119,7 @@ struct Queue {
     /// Messages too large for one frame that wait for chunking to start, each as its head and its large
     /// payload.
     long: VecDeque<(Vec<u8>, Bytes)>,
-    /// The bytes that `open` and `long` count toward the queue size.
+    /// The bytes that `chunking` and `large` count toward the queue size.
     long_bytes: usize,
     clock: Hlc,
 }
@@ -171,7 +171,7 @@ impl Link {
         true
     }
 
-    /// Whether the queue is long enough to apply backpressure to large requests (`for_long`) or to all
+    /// Whether the queue is long enough to apply backpressure to large requests (`for_large`) or to all
     /// requests.
     pub fn is_full(&self, for_long: bool) -> bool {
         self.queue.borrow().bytes() >= if for_long { LONG_BYTES_HIGH } else { QUEUE_BYTES_HIGH }

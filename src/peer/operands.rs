@@ -16,7 +16,7 @@ impl Operands {
         self.lent = buffer;
     }
 
-    /// Returns an owned handle to `string`: a slice of the [registered buffer](Operands::lend) if it lies
+    /// Returns an owned handle to `bytes`: a slice of the [registered buffer](Operands::lend) if it lies
     /// there, or else a copy. Consecutive calls with the same bytes share one copy.
     pub fn share(&mut self, string: &[u8]) -> Bytes {
         let (lent, part) = (self.lent.as_ptr_range(), string.as_ptr_range());

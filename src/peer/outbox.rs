@@ -69,8 +69,8 @@ impl Links<NodeId> {
         self.get(far_end.node).filter(|link| link.far_end() == far_end)
     }
 
-    /// The link on which to reply to a request that arrived on `theirs`: the outbound link to the same remote
-    /// worker if there is one, or else `theirs`.
+    /// The link on which to reply to a request that arrived on `inbound`: the outbound link to the same remote
+    /// worker if there is one, or else `inbound`.
     fn back<'a>(&'a self, theirs: &'a Rc<Link>) -> &'a Rc<Link> {
         self.leading_to(theirs.far_end()).filter(|ours| !ours.is_closed()).unwrap_or(theirs)
     }
@@ -103,7 +103,7 @@ impl Outboxes {
         }
     }
 
-    /// Closes every inbound and outbound link whose remote end satisfies `is_over`.
+    /// Closes every inbound and outbound link whose remote end satisfies `is_obsolete`.
     pub fn close_where(&self, is_over: impl Fn(FarEnd) -> bool) {
         self.by_id.all().filter(|link| is_over(link.far_end())).for_each(|link| link.close());
     }
@@ -152,13 +152,13 @@ impl Outboxes {
         self.by_id.get(link).is_none_or(|theirs| !self.by_node.back(theirs).is_full(true))
     }
 
-    /// Whether replies to our requests are expected on the inbound link `theirs`, because the outbound link
+    /// Whether replies to our requests are expected on the inbound link `inbound`, because the outbound link
     /// has the same remote end.
     pub fn is_answered_by(&self, theirs: &Link) -> bool {
         self.leads_to(theirs.far_end())
     }
 
-    /// Records that data arrived from `far_end` on any link. Returns whether the outbound link has that
+    /// Records that data arrived from `remote_end` on any link. Returns whether the outbound link has that
     /// remote end.
     pub fn heard(&self, far_end: FarEnd, now: MonoMicros) -> bool {
         let link = self.by_node.leading_to(far_end);
@@ -181,7 +181,7 @@ impl Outboxes {
         since
     }
 
-    /// Whether the send queues have capacity for new requests, large (`for_long`) or small. Ignores links
+    /// Whether the send queues have capacity for new requests, large (`for_large`) or small. Ignores links
     /// that have been stalled for [`STALL_MAX`] or longer.
     pub fn have_room(&self, now: MonoMicros, for_long: bool) -> bool {
         let is_waited_for =
@@ -197,7 +197,7 @@ impl Outboxes {
         }
     }
 
-    /// Flushes and closes all links. If every accepted request `is_answered`, also notifies the peers that
+    /// Flushes and closes all links. If every accepted request `is_drained`, also notifies the peers that
     /// their remaining requests were not started.
     pub fn close_all(&mut self, clock: Hlc, is_answered: bool) {
         for link in self.by_id.all() {
@@ -209,7 +209,7 @@ impl Outboxes {
         }
     }
 
-    /// Whether an outbound link leads to `far_end`, which means that this worker sends its requests there.
+    /// Whether an outbound link leads to `remote_end`, which means that this worker sends its requests there.
     pub fn leads_to(&self, far_end: FarEnd) -> bool {
         self.by_node.leading_to(far_end).is_some()
     }
@@ -246,7 +246,7 @@ mod tests {
 
     const PEER: FarEnd = FarEnd { node: NodeId(2), incarnation: 7, worker: 1 };
 
-    /// A link to `far_end`, and the socket at its remote end.
+    /// A link to `remote_end`, and the socket at its remote end.
     async fn link_to(far_end: FarEnd) -> (Rc<Link>, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -255,7 +255,7 @@ mod tests {
         (Link::new(far_end, write, Arc::default()), far.unwrap().0)
     }
 
-    /// Whether the reply to a request on an inbound link uses the outbound link, when that leads to `ours`.
+    /// Whether the reply to a request on an inbound link uses the outbound link, when that leads to `outbound`.
     async fn answers_by_ours(ours: FarEnd, is_open: bool) -> bool {
         let mut outboxes = Outboxes::default();
         let (own, mut by_ours) = link_to(ours).await;
@@ -284,10 +284,10 @@ mod tests {
     async fn answers_to_us_come_by_their_link_from_where_ours_leads() {
         let mut outboxes = Outboxes::default();
         let (theirs, _socket) = link_to(PEER).await;
-        assert!(!outboxes.is_answered_by(&theirs), "nothing is asked");
+        assert!(!outboxes.is_answered_by(&theirs), "there is no outbound link");
         let (ours, _socket) = link_to(FarEnd { worker: 2, ..PEER }).await;
         outboxes.connect(ours);
-        assert!(!outboxes.is_answered_by(&theirs), "another worker is asked, and answers");
+        assert!(!outboxes.is_answered_by(&theirs), "the outbound link leads to another worker");
         let (ours, _socket) = link_to(PEER).await;
         outboxes.connect(ours);
         assert!(outboxes.is_answered_by(&theirs));
@@ -312,7 +312,7 @@ mod tests {
         let value = vec![7; 100 << 20];
         assert!(outboxes.send(PEER.node, &set(&value), hlc));
         outboxes.flush();
-        assert!(outboxes.have_room(now, true), "others go on in chunks beside one of any length");
+        assert!(outboxes.have_room(now, true), "one large message of any size does not fill the queue");
         assert!(outboxes.send(PEER.node, &set(&value), hlc));
         assert!(!outboxes.have_room(now, true) && outboxes.have_room(now, false));
         assert!(outboxes.send(
@@ -338,7 +338,7 @@ mod tests {
                 taken.push((length, passed));
             }
         }
-        assert!(taken[0].0 < 100 && taken[0].1 < 32 << 20, "the short one is first: {taken:?}");
+        assert!(taken[0].0 < 100 && taken[0].1 < 32 << 20, "the small message arrives first: {taken:?}");
         assert!(taken[1].0 > value.len() && taken[2].0 > value.len());
         assert!(outboxes.have_room(now, true));
     }

@@ -79,7 +79,7 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    /// An empty table for node `own`, which has `workers` workers.
+    /// An empty table for node `local_id`, which has `workers` workers.
     pub fn new(own: NodeId, workers: usize) -> PeerTable {
         PeerTable { own, workers, peers: RwLock::default() }
     }
@@ -146,7 +146,7 @@ impl PeerTable {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
     }
 
-    /// Records that process `instance` of `node` has answered the ping sent at `asked_at`.
+    /// Records that process `instance` of `node` has answered the ping sent at `sent_at`.
     pub fn answered(&self, node: NodeId, instance: u128, asked_at: MonoMicros) {
         if let Some(peer) = self.peers.write().get_mut(&node).filter(|peer| peer.instance == instance) {
             peer.answered = peer.answered.max(asked_at);
@@ -225,7 +225,7 @@ mod tests {
         table.disconnected(peer);
         assert!(!table.answered_since(peer, at(4)));
         table.connected(peer, 8);
-        assert!(!table.answered_since(peer, at(4)), "that was another");
+        assert!(!table.answered_since(peer, at(4)), "the reply came from the previous process");
     }
 
     #[test]

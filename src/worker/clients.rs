@@ -61,7 +61,7 @@ pub trait Clients {
     /// Applies changed ACL users to all connections, and closes those whose user was deleted.
     fn users_changed(&self, worker: &Rc<Worker>);
 
-    /// Delivers the outcome of command `sequence` to the connection at index `place`.
+    /// Delivers the outcome of command `sequence` to the connection at index `connection_index`.
     fn complete(
         &self,
         place: u32,
@@ -115,7 +115,7 @@ pub trait Clients {
         bytes: &[u8],
     ) -> Result<(), Malformed>;
 
-    /// Runs `commands` as one transaction on behalf of a client of `asker`, and sends the reply to `asker`.
+    /// Runs `commands` as one transaction on behalf of a client of `origin`, and sends the reply to `origin`.
     fn run(self: Rc<Self>, worker: &Rc<Worker>, asker: Asker, commands: &[u8]);
 
     /// Cleans up after `link` has closed.

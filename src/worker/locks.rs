@@ -85,7 +85,7 @@ mod tests {
         assert!(is_taken(&locks, 7, 0));
         assert!(!is_taken(&locks, 7, 1) && !is_taken(&locks, 7, 2));
         assert_eq!(locks.unlock(7), Some(waiter(1)));
-        assert!(!is_taken(&locks, 7, 3), "it has passed on, not become free");
+        assert!(!is_taken(&locks, 7, 3), "the lock was handed to the next waiter");
         assert_eq!(
             [locks.unlock(7), locks.unlock(7), locks.unlock(7)],
             [Some(waiter(2)), Some(waiter(3)), None]

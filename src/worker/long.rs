@@ -88,7 +88,7 @@ impl LongRow {
 /// Interval between progress notifications to a waiting requester.
 const TOLD_EVERY: Duration = Duration::from_millis(250);
 
-/// Awaits `what`. While `is_moving` reports progress, periodically notifies the requester of `ticket`, which
+/// Awaits the given future. While `has_progress` reports progress, periodically notifies the requester of `ticket`, which
 /// restarts its timeout.
 pub async fn moving<T>(
     worker: &Rc<Worker>,

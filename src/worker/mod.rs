@@ -1,7 +1,7 @@
 //! Workers: a thread-per-core design. Each worker has its own client connections, its own coordinator and its
 //! own link to every peer.
 //!
-//! In each event-loop iteration (a [`Turn`]), tasks with readable sockets parse requests and messages and
+//! In each event-loop iteration (tick), tasks with readable sockets parse requests and messages and
 //! start them. Once all ready input is consumed, the iteration ends: outcomes are delivered, the new rows are
 //! committed as one batch, and each link and client socket is written once. Batches therefore grow with the
 //! load, and the request path takes no locks and crosses no threads.
@@ -98,7 +98,7 @@ struct State {
     shell: Shell,
 }
 
-/// The context of one step in an event-loop iteration.
+/// The context of one step of work within an event-loop iteration (tick).
 pub struct Turn<'a> {
     pub core: &'a mut Coordinator,
     pub shell: &'a mut Shell,

@@ -122,7 +122,7 @@ impl Node {
         let id = identity.node;
         let topology = stored_topology(&store, &config)?;
         if topology.as_ref().is_some_and(|topology| topology.state(id) == Some(MemberState::Left)) {
-            let what = "this node has left its cluster, which has what it held: start it with an empty data directory";
+            let what = "this node has left its cluster, and its data now belongs to other nodes: start it with an empty data directory";
             return Err(StartError::Identity { what: what.into() });
         }
         if let Some(topology) = &topology {
@@ -141,7 +141,7 @@ impl Node {
         if clock.ahead_ms(started_at) > config.max_clock_drift_ms {
             tracing::warn!(
                 ahead_ms = clock.ahead_ms(started_at),
-                "this node's wall clock is behind what it stamped before its start"
+                "this node's wall clock is behind the timestamps that it assigned before the restart"
             );
         }
         for horizon in topology.iter().flat_map(|topology| topology.horizons.values()) {
@@ -152,7 +152,7 @@ impl Node {
             &[id.0.to_be_bytes(), identity.incarnation().to_be_bytes(), started_at.0.to_be_bytes()].concat(),
         );
         let transactions = TransactionTable::load(store.transaction_log()?)
-            .map_err(|_| StorageError::Damaged { what: "the transaction log does not parse".into() })?;
+            .map_err(|_| StorageError::Damaged { what: "cannot parse the transaction log".into() })?;
         Ok(Node {
             id,
             transactions: Arc::new(transactions),
@@ -273,7 +273,7 @@ impl Node {
         self.says(member, |about| about.is_incomplete)
     }
 
-    /// Whether there is gossip state from `peer` that satisfies `is_so`.
+    /// Whether there is gossip state from `peer` that satisfies `predicate`.
     fn says(&self, peer: NodeId, is_so: impl Fn(&About) -> bool) -> bool {
         self.control.load().peer(peer).and_then(|view| view.about.as_ref()).is_some_and(is_so)
     }
@@ -368,7 +368,7 @@ impl Node {
     pub fn merge_topology(&self, from: NodeId, bytes: &[u8]) {
         let theirs = match Topology::decode(bytes) {
             Ok(theirs) => theirs,
-            Err(error) => return tracing::warn!(peer = %from, %error, "a peer's topology is refused"),
+            Err(error) => return tracing::warn!(peer = %from, %error, "rejected a peer's topology"),
         };
         let mut refused: Option<TopologyError> = None;
         let merged = self.install(|ours| {
@@ -382,7 +382,7 @@ impl Node {
             }
         });
         if let Some(error) = refused {
-            tracing::error!(peer = %from, %error, "a peer's topology is refused");
+            tracing::error!(peer = %from, %error, "rejected a peer's topology");
         }
         if let Err(error) = merged {
             tracing::error!(%error, "cannot store the topology");
@@ -454,7 +454,7 @@ fn host_of(bind: IpAddr) -> String {
 fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, StartError> {
     let Some(bytes) = store.meta_get(META_TOPOLOGY)? else { return Ok(None) };
     let topology = Topology::decode(&bytes).map_err(|error| StartError::Identity {
-        what: format!("the stored topology does not parse: {error}"),
+        what: format!("cannot parse the stored topology: {error}"),
     })?;
     if topology.cluster_name != config.cluster_name {
         return Err(StartError::Identity {

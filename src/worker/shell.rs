@@ -374,7 +374,7 @@ impl coordinator::Shell for Shell {
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
         match crowd {
             Crowd::Many { siblings } => {
-                tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its writers do not merge");
+                tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its clients are not merging them");
             }
             Crowd::Merged { dropped } => {
                 tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");

@@ -24,7 +24,7 @@ const UPKEEP_NICENESS: i32 = 5;
 /// How long commands in progress may take to finish during shutdown.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `begin` starts any
+/// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `on_start` starts any
 /// additional tasks.
 pub fn start(
     index: usize,
@@ -49,7 +49,7 @@ pub fn start(
 fn give_way() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::setpriority_process(None, UPKEEP_NICENESS) {
-        tracing::debug!(%error, "upkeep runs as everything else does");
+        tracing::debug!(%error, "cannot lower the priority of a background thread");
     }
 }
 
@@ -149,7 +149,7 @@ async fn stop(worker: &Rc<Worker>) {
     };
     let has_ended = tokio::time::timeout(STOP_WAIT, ended).await.is_ok();
     if !has_ended {
-        tracing::warn!(worker = worker.index, "commands were still under way when the node stopped");
+        tracing::warn!(worker = worker.index, "commands were still in progress when the node stopped");
     }
     worker.clients.close();
     worker.step(|turn| turn.shell.outboxes.close_all(turn.node.clock.now(), has_ended));

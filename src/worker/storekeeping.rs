@@ -39,7 +39,7 @@ pub fn run(node: &Node, stop: &AtomicBool) {
         {
             match warning(node) {
                 Some(warning) => tracing::warn!("{warning}"),
-                None => tracing::info!(free = disk.free, "the disk has enough room again"),
+                None => tracing::info!(free = disk.free, "the disk has enough free space again"),
             }
         }
     }
@@ -54,9 +54,9 @@ pub fn look(node: &Node) {
         return;
     }
     match (state, node.store.poisoned()) {
-        (StoreState::Well, _) => tracing::info!("the disk has room again: this node takes writes"),
+        (StoreState::Well, _) => tracing::info!("the disk has free space again: this node accepts writes"),
         (_, Some(error)) => {
-            tracing::error!(%error, "the store has failed: this node acknowledges no writes until it is started again");
+            tracing::error!(%error, "the store has failed: this node acknowledges no writes until it is restarted");
         }
         _ => tracing::error!("{}", warning(node).unwrap_or_default()),
     }
@@ -72,8 +72,8 @@ pub fn warning(node: &Node) -> Option<String> {
     let DiskStats { free, reserve, is_full, .. } = disk;
     let dir = node.config.load().dir.display().to_string();
     let what = match (is_full, disk.is_low()) {
-        (true, _) => "the disk is full: this node takes no writes but deletions until there is more room",
-        (false, true) => "the disk will soon be full: below disk-reserve this node takes no writes",
+        (true, _) => "the disk is full: this node rejects all writes except deletes until space is freed",
+        (false, true) => "the disk will soon be full: this node rejects writes once free space is below disk-reserve",
         (false, false) => return None,
     };
     Some(format!("{what} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))

@@ -80,7 +80,7 @@ impl Worker {
             return;
         }
         if let Err(error) = self.node.store.persist_clock(self.node.clock.now()) {
-            tracing::debug!(%error, "cannot raise the clock's mark");
+            tracing::debug!(%error, "cannot persist the clock's upper bound");
         }
     }
 
@@ -290,7 +290,7 @@ async fn set_horizon(
     let node = Arc::clone(worker.node());
     let stored = blocking(move || node.raise_horizons(databases, version)).await;
     let stored = stored.map_err(|error| {
-        storekeeping::log(&error, "store the deletion horizon");
+        storekeeping::log(&error, "store the flush version");
         reason(&error)
     });
     worker.step(|turn| turn.core.applied(turn.shell, turn.now, ticket, stored));

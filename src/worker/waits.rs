@@ -74,7 +74,7 @@ pub struct Touched {
 }
 
 impl Waits {
-    /// Joins the queue of `key` to wait for `wanted`, behind all waiters with an earlier `since`.
+    /// Joins the queue of `key` to wait for `condition`, behind all waiters with an earlier `since`.
     pub fn join<'a>(
         &'a self,
         store: &'a Store,
@@ -98,7 +98,7 @@ impl Waits {
         InLine { waits: self, hash, place, store, now, woken }
     }
 
-    /// Registers the remote waiter with the unique ID `guest`. The receiver completes when the waiter is
+    /// Registers the remote waiter with the unique ID `waiter_id`. The receiver completes when the waiter is
     /// [canceled](Waits::call_off).
     pub fn host(&self, guest: u64) -> oneshot::Receiver<()> {
         let (ends, ended) = oneshot::channel();

@@ -347,7 +347,7 @@ fn a_long_transaction_does_not_keep_other_clients_waiting() {
             )
         });
         // CLIENT TRACKING publishes the connection's settings, and with them its name, to CLIENT LIST.
-        eventually("the transaction is seen while it runs", || {
+        eventually("CLIENT LIST shows the running transaction", || {
             other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
         });
     });

@@ -17,7 +17,7 @@ fn lock_down(client: &mut Client) {
 
 /// Sends commands without credentials until `client`'s node knows the users. None of them may succeed.
 fn assert_grants_nothing(client: &mut Client) {
-    eventually("the node knows the users", || {
+    eventually("the node has loaded the ACL", || {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
         let replies = lines.map(|line| client.run(line));
         assert!(replies.iter().all(|reply| !reply.error().is_empty()), "{replies:?}");
@@ -55,7 +55,7 @@ fn the_users_survive_the_loss_of_all_their_replicas() {
     let seeds = seeds(&cluster.nodes);
     cluster.nodes[lost].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
     assert_grants_nothing(&mut cluster.nodes[lost].client_before_ready());
-    eventually("the users are written back", || {
+    eventually("the ACL is restored to its replicas", || {
         let is_restored = |node: &Node| node.log().contains("restored them from this node's copy");
         cluster.nodes.iter().any(is_restored).then_some(()).ok_or(())
     });
@@ -98,7 +98,7 @@ fn relay_as_other_user(port: u16) -> String {
 #[test]
 fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
-        eprintln!("only root can give a socket to another user: nothing to test");
+        eprintln!("skipped: changing the owner of a socket requires root");
         return;
     }
     let cluster = Cluster::start(1);
@@ -123,7 +123,7 @@ fn a_user_that_is_created_again_does_not_inherit_connections() {
     let mut old = cluster.clients();
     old.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
     assert_eq!(admin.run("ACL SETUSER app reset on >one ~* &* +@all"), Reply::ok());
-    old.iter_mut().for_each(|client| assert_eq!(client.run("GET k"), Reply::Null, "reset is no deletion"));
+    old.iter_mut().for_each(|client| assert_eq!(client.run("GET k"), Reply::Null, "reset must not disconnect the user"));
     admin.run("MULTI");
     admin.run("ACL DELUSER app");
     admin.run("ACL SETUSER app on >two ~* &* +@all");

@@ -14,7 +14,7 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 const KEYS: usize = 1_500;
 const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
-/// Runs `gyre WORDS DIR`. Returns its output, as an error if it fails.
+/// Runs `gyre ARGS DIR`. Returns its output, as an error if it fails.
 fn gyre(cluster: &Cluster, words: &str, dir: &Path) -> Result<String, String> {
     let words: Vec<&str> = words.split(' ').chain(dir.to_str()).collect();
     let output = cluster.nodes[0].operate(&words);
@@ -101,7 +101,7 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
                 counted.store(client.run("INCR busy").integer(), Ordering::SeqCst);
             }
         });
-        eventually_equals("it is written", &true, || counted.load(Ordering::SeqCst) > 10);
+        eventually_equals("the counter is being incremented", &true, || counted.load(Ordering::SeqCst) > 10);
         let acknowledged = counted.load(Ordering::SeqCst);
         back_up(&old, dir.path());
         is_done.store(true, Ordering::SeqCst);
@@ -110,7 +110,7 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
     drop(old);
     let largest =
         tables(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
-    assert_eq!(largest.unwrap().nlink(), 2, "the second backup has not fetched it again");
+    assert_eq!(largest.unwrap().nlink(), 2, "the second backup must hard-link the unchanged file");
     fs::remove_dir_all(first).unwrap();
 
     let new = Cluster::start(2);
@@ -124,7 +124,7 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
     assert_eq!(client.run("INCR counter"), Reply::Integer(7));
     assert_eq!(run(&mut client, "RPUSH list last; LINDEX list -1")[1], Reply::bulk("last"));
     assert_eq!(client.run(&format!("EVALSHA {script} 0")), Reply::Integer(7));
-    eventually_equals("users are back", &Reply::ok(), || client.run("AUTH app secret"));
+    eventually_equals("the users are restored", &Reply::ok(), || client.run("AUTH app secret"));
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn what_was_deleted_or_changed_since_stays_so() {
          ZREM zset a; INCR counter; PERSIST expires; ACL DELUSER app; SELECT 3; FLUSHDB; SELECT 0",
     );
     let expected = contents(&mut client);
-    assert!(gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed since"));
+    assert!(gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
     assert_eq!(contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was), None);
     assert_eq!(run(&mut client, "ACL LOAD; ACL USERS")[1], Reply::Array(vec![Reply::bulk("default")]));
 }
@@ -151,14 +151,14 @@ fn a_backup_older_than_the_records_of_deletions_is_only_for_an_empty_cluster() {
     run(&mut old.client(0), "SET key 1");
     back_up(&old, dir.path());
     run(&mut old.client(0), "DEL key; CONFIG SET tombstone-grace 10");
-    let error = eventually("it is too old", || gyre(&old, "restore", dir.path()).err().ok_or(()));
+    let error = eventually("the backup is rejected for its age", || gyre(&old, "restore", dir.path()).err().ok_or(()));
     assert!(error.contains("too old"), "{error}");
     assert_eq!(old.client(0).run("EXISTS key"), Reply::Integer(0));
     let new = Cluster::start_with(1, &["--tombstone-grace", "10"]);
     gyre(&new, "restore", dir.path()).unwrap();
     assert_eq!(new.client(0).run("GET key"), Reply::bulk("1"));
     assert_refused(gyre(&new, "restore", dir.path()), "too old");
-    gyre(&new, "restore --revive", dir.path()).unwrap();
+    gyre(&new, "restore --allow-resurrection", dir.path()).unwrap();
 }
 
 #[test]
@@ -195,9 +195,9 @@ fn keys_that_have_lost_all_replicas_come_back_into_their_own_cluster() {
     }
     cluster.wait_formed();
     let exists = format!("EXISTS {}", numbered(100, |n| format!("key:{n}"), " "));
-    eventually_equals("some are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
+    eventually_equals("some keys are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
     gyre(&cluster, "restore", dir.path()).unwrap();
-    eventually_equals("all are back", &Reply::Integer(100), || client.run(&exists));
+    eventually_equals("all keys are restored", &Reply::Integer(100), || client.run(&exists));
 }
 
 #[test]
@@ -210,11 +210,11 @@ fn damage_in_a_backup_is_found() {
     let mut bytes = fs::read(table).unwrap();
     bytes[100] ^= 1;
     fs::write(table, &bytes).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "damaged");
-    assert_refused(gyre(&cluster, "backup", dir.path()), "damaged");
+    assert_refused(gyre(&cluster, "restore", dir.path()), "corrupt");
+    assert_refused(gyre(&cluster, "backup", dir.path()), "corrupt");
     assert!(!dir.path().join(".part").exists());
     fs::write(table, &bytes[..100]).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "not as long");
+    assert_refused(gyre(&cluster, "restore", dir.path()), "file size does not match");
 }
 
 #[test]
@@ -233,12 +233,12 @@ fn damage_that_looks_like_the_end_of_a_log_is_found() {
     let last = std::iter::successors(Some(0), next).last().unwrap();
     bytes[last + 5] ^= 0x20;
     fs::write(&log, bytes).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "damaged");
+    assert_refused(gyre(&cluster, "restore", dir.path()), "the checksum does not match");
 }
 
 #[test]
 fn a_url_is_not_taken_for_a_directory() {
-    assert_refused(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not to a URL");
+    assert_refused(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
     run(&mut client, "GYRE BACKUP");
     assert!(client.run("GYRE BACKUP CURRENT 0").text().starts_with("MANIFEST"));
     for name in ["../../store/CURRENT", "/etc/passwd", "..", "."] {
-        assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR no file has such a name");
+        assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR invalid checkpoint file name");
     }
     assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
     let future = Record::of_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
@@ -257,13 +257,13 @@ fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
         assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(why), "{why}");
     }
     drop(client);
-    eventually_equals("it goes with its connection", &0, || fs::read_dir(&checkpoints).unwrap().count());
+    eventually_equals("the checkpoint is deleted with its connection", &0, || fs::read_dir(&checkpoints).unwrap().count());
     run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
     run(&mut other, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
     gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path()).unwrap();
     run(&mut other, "AUTH app any");
     assert!(other.run("GYRE BACKUP").error().starts_with("NOPERM"));
-    assert!(other.run("GYRE RESTORE users 254 rows").error().contains("may do everything"));
+    assert!(other.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
     cluster.wait_formed();

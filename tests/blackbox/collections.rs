@@ -47,7 +47,7 @@ fn a_collection_is_one_on_all_nodes_and_after_a_restart() {
     cluster.nodes.iter_mut().for_each(|node| node.restart());
     cluster.wait_formed();
     for client in &mut cluster.clients() {
-        eventually_equals("all are back", &Reply::Integer(3), || client.run("LLEN list"));
+        eventually_equals("the list is readable again", &Reply::Integer(3), || client.run("LLEN list"));
         look(client);
     }
 }
@@ -73,7 +73,7 @@ fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
         loop {
             let page = client.run(&format!("HSCAN hash {cursor} MATCH *99 COUNT 2000"));
             let Reply::Array(parts) = page else { panic!("{page:?}") };
-            let [next, fields] = &parts[..] else { panic!("a page") };
+            let [next, fields] = &parts[..] else { panic!("expected a cursor and a page") };
             cursor = next.clone().text();
             found += texts(fields.clone()).len() / 2;
             if cursor == "0" {
@@ -89,7 +89,7 @@ fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
 fn large_changes_of_a_collection_keep_it_one() {
     const NUMBER: usize = 10_000;
     let mut cluster = Cluster::start(3);
-    let [one, two, _] = &mut cluster.clients()[..] else { panic!("three nodes") };
+    let [one, two, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
     let long = "x".repeat(300_000);
     one.run("HSET hash short 1");
     assert_eq!(one.run(&format!("HSET hash long {long}")), Reply::Integer(1));
@@ -112,7 +112,7 @@ fn large_changes_of_a_collection_keep_it_one() {
     cluster.wait_formed();
     cluster.nodes[1].kill();
     let mut last = cluster.client(2);
-    eventually_equals("it has what it missed", &Reply::Integer(2), || last.run("HLEN hash"));
+    eventually_equals("the restarted node returns the missed writes", &Reply::Integer(2), || last.run("HLEN hash"));
     look(&mut last);
 }
 
@@ -164,7 +164,7 @@ fn a_node_that_was_down_hears_of_each_element() {
     client.run("SADD set comes");
     cluster.nodes[2].restart();
     let mut restarted = cluster.nodes[2].client_soon();
-    eventually_equals("it is back", &Reply::ok(), || restarted.run("CONSISTENCY ONE"));
+    eventually_equals("the restarted node serves requests", &Reply::ok(), || restarted.run("CONSISTENCY ONE"));
     let members = |client: &mut Client| match client.run("SMEMBERS set") {
         members @ Reply::Array(_) => texts(members).into_iter().collect::<BTreeSet<String>>(),
         _ => BTreeSet::new(),
@@ -189,10 +189,10 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
     cluster.nodes.iter_mut().for_each(|node| node.restart());
     cluster.wait_formed();
     let [mut client, mut other] = [1, 2].map(|node| cluster.client(node));
-    eventually_equals("it is back", &Reply::bulk("5977"), || client.run("ZSCORE board member:5977"));
+    eventually_equals("the restarted node serves requests", &Reply::bulk("5977"), || client.run("ZSCORE board member:5977"));
     for (command, number) in [
         ("ZADD board CH 1 member:5977 2 new", 2),
-        ("ZREM board member:5 member:nobody", 1),
+        ("ZREM board member:5 member:missing", 1),
         ("EXISTS board", 1),
         ("ZCARD board", 6_000),
         ("ZRANK board new", 4),

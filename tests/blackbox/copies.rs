@@ -68,7 +68,7 @@ fn copies_of_a_whole_cluster_do_not_touch_it() {
         assert_eq!(others(client, "original"), []);
     }
     assert!(cluster.nodes.iter_mut().all(Node::is_running));
-    assert!(cluster.nodes.iter().any(|node| node.log().contains("a second process of a node that lives")));
+    assert!(cluster.nodes.iter().any(|node| node.log().contains("a second process with the ID of a live node")));
 }
 
 #[test]
@@ -93,8 +93,8 @@ fn whoever_comes_later_is_refused_though_it_is_the_original() {
     let seeds = seeds(&cluster.nodes);
     copies[0].start(&["--seeds", &seeds]);
     let mut client = copies[0].client_soon();
-    eventually_equals("it has taken the seat", &0, || copies[0].sees_down());
-    eventually_equals("and writes", &Reply::ok(), || client.run("SET moved yes"));
+    eventually_equals("the clone has replaced the original", &0, || copies[0].sees_down());
+    eventually_equals("the clone accepts writes", &Reply::ok(), || client.run("SET moved yes"));
     write(&mut client, "second");
 
     cluster.nodes[2].restart();
@@ -106,7 +106,7 @@ fn whoever_comes_later_is_refused_though_it_is_the_original() {
     assert!(copies[0].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_formed();
-    assert!(cluster.nodes[2].log().contains("another process has been this node"));
+    assert!(cluster.nodes[2].log().contains("another process has run as this node"));
     let mut client = cluster.client(2);
     client.run("CONSISTENCY ONE");
     assert_eq!(others(&mut client, "second"), []);
@@ -141,7 +141,7 @@ fn an_older_copy_in_its_place_counts_at_once_and_answers_for_nothing_that_it_may
     client.run("CONSISTENCY QUORUM");
     assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(15));
     // After a full anti-entropy pass, the node serves reads like any other replica.
-    eventually("it answers for all that it keeps", || {
+    eventually("the node serves replica reads for all its slots", || {
         let status = client.run("GYRE STATUS");
         if status.field("can-stop") == Some(&Reply::Integer(1)) { Ok(()) } else { Err(status) }
     });
@@ -184,7 +184,7 @@ fn one_copy_becomes_a_cluster_of_its_own_and_stays_it() {
     let (_dir, mut copies) = copies(&cluster.nodes[..1]);
     copies[0].start(&["--new-cluster"]);
     let mut copy = copies[0].client_soon();
-    eventually_equals("it reads", &Vec::new(), || others(&mut copy, "original"));
+    eventually_equals("the clone returns all keys", &Vec::new(), || others(&mut copy, "original"));
     assert_eq!(copy.run("SELECT 1"), Reply::ok());
     assert_eq!(copy.run("GET flushed"), Reply::Null);
     assert_eq!(copy.run("SELECT 0"), Reply::ok());
@@ -196,8 +196,8 @@ fn one_copy_becomes_a_cluster_of_its_own_and_stays_it() {
     copies[0].terminate();
     copies[0].restart();
     let mut copy = copies[0].client_soon();
-    eventually_equals("it reads again", &Vec::new(), || others(&mut copy, "tried"));
-    assert_eq!(copy.status("node"), node, "it has begun a cluster of its own once");
+    eventually_equals("the restarted clone returns all keys", &Vec::new(), || others(&mut copy, "tried"));
+    assert_eq!(copy.status("node"), node, "a restart must not create another cluster");
     assert_eq!(copy.run("FLUSHALL"), Reply::ok());
     assert_eq!(others(&mut original, "original"), []);
 }
@@ -221,9 +221,9 @@ fn copies_of_a_cluster_form_another_one_with_all_its_keys() {
     for copy in &mut copies {
         let mut client = copy.client_soon();
         let formed = Ok(("ok".to_string(), 5));
-        eventually_equals("they form a cluster", &formed, || copy.cluster_info());
+        eventually_equals("the clones form a cluster", &formed, || copy.cluster_info());
         // The new node IDs give each key different replicas, so the keys must be handed off first.
-        eventually("all keys are there", || match others(&mut client, "original").len() {
+        eventually("all keys are readable", || match others(&mut client, "original").len() {
             0 => Ok(()),
             missing => Err(missing),
         });
@@ -241,7 +241,7 @@ fn a_copy_with_data_joins_no_cluster_that_exists() {
     copies[0].start(&["--new-cluster", "--seeds", &seeds(&cluster.nodes)]);
     assert!(!copies[0].wait_end().success());
     let log = copies[0].log();
-    assert!(log.contains("a directory with data joins none"), "{log}");
+    assert!(log.contains("a node with data from another cluster cannot join"), "{log}");
     assert_eq!(cluster.nodes[0].cluster_info(), Ok(("ok".to_string(), 3)));
 }
 

@@ -10,7 +10,7 @@ fn survives_a_kill_in_mid_load(fsync: &str) {
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--appendfsync", fsync]);
     let mut client = node.client_soon();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET ready v"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET ready v"));
     let mut clients: Vec<_> = (0..3).map(|_| node.client()).collect();
     let acknowledged: Vec<usize> = thread::scope(|scope| {
         let threads: Vec<_> = clients
@@ -27,14 +27,14 @@ fn survives_a_kill_in_mid_load(fsync: &str) {
             })
             .collect();
         let mut watcher = client;
-        eventually_equals("there is load", &true, || watcher.run("DBSIZE").integer() > 200);
+        eventually_equals("the clients have written some keys", &true, || watcher.run("DBSIZE").integer() > 200);
         node.kill();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
     assert!(acknowledged.iter().sum::<usize>() > 100, "{acknowledged:?}");
     node.restart();
     let mut client = node.client_soon();
-    eventually_equals("it serves again", &Reply::bulk("v"), || client.run("GET ready"));
+    eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET ready"));
     for (number, count) in acknowledged.into_iter().enumerate() {
         let lines: Vec<String> = (0..count).map(|key| format!("GET w{number}:{key}")).collect();
         for (key, reply) in client.pipeline(&lines).into_iter().enumerate() {
@@ -59,14 +59,14 @@ fn sigterm_stops_in_order_and_the_data_is_there_at_the_next_start() {
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--appendfsync", "no"]);
     let mut client = node.client_soon();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET k v"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("INCRBY n 41"), Reply::Integer(41));
     let status = node.terminate();
     assert!(status.success(), "{status}");
-    assert!(node.log().contains("stopped; everything acknowledged is on disk"), "{}", node.log());
+    assert!(node.log().contains("stopped; all acknowledged writes are on disk"), "{}", node.log());
     node.restart();
     let mut client = node.client_soon();
-    eventually_equals("it serves again", &Reply::bulk("v"), || client.run("GET k"));
+    eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET k"));
     assert_eq!(client.run("INCR n"), Reply::Integer(42));
     assert_eq!(client.run("SET k w"), Reply::ok());
     assert_eq!(client.run("GET k"), Reply::bulk("w"));

@@ -43,14 +43,14 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     // Read the oldest keys, on this node only. By the time its size accounting finishes, it has reported the
     // reads to the other node.
     clients[0].run("CONSISTENCY ONE");
-    for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "within max-data again")] {
+    for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
         (0..32).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
         set_everywhere(&mut clients, &format!("max-data {limit} maxmemory-policy volatile-lfu"));
         cluster.nodes[..2].iter().for_each(|node| node.wait_for_log(line));
     }
     assert!(info(&mut clients[0], "memory", "used_data") > 2_000_000);
     set_everywhere(&mut clients, "max-data 500kb maxmemory-policy allkeys-lfu");
-    eventually_equals("the keys fit", &true, || clients[1].run("DBSIZE").integer() < 500);
+    eventually_equals("enough keys are evicted", &true, || clients[1].run("DBSIZE").integer() < 500);
     set_everywhere(&mut clients, "max-data 0");
     cluster.nodes[2].restart();
     cluster.wait_formed();
@@ -58,7 +58,7 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     returned.run("CONSISTENCY ALL");
     let left = existing(&mut returned, 0..2_000);
     assert!((150..500).contains(&left), "{left}");
-    eventually_equals("each is counted once", &2_000, || {
+    eventually_equals("each evicted key is counted once", &2_000, || {
         let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
         evicted + existing(&mut returned, 0..2_000)
     });
@@ -84,10 +84,10 @@ fn where_no_key_may_go_writes_are_refused_until_some_are_deleted() {
     assert!(refusal.starts_with("OOM"), "{refusal}");
     assert!(client.run("EVAL redis.call('set','a','b') 0").error().contains("OOM"));
     assert_eq!(client.run("EVAL redis.call('del','a');redis.call('set','a','b') 0"), Reply::Null);
-    assert_eq!(client.run("ACL SETUSER somebody off"), Reply::ok());
+    assert_eq!(client.run("ACL SETUSER app off"), Reply::ok());
     cluster.nodes[0].wait_for_log("max-data is reached");
     fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
-    eventually_equals("there is room", &Reply::ok(), || client.run("SET more value"));
+    eventually_equals("writes are accepted again", &Reply::ok(), || client.run("SET more value"));
 }
 
 #[test]
@@ -98,5 +98,5 @@ fn deletions_reach_a_node_that_is_full() {
     full.run("CONFIG SET max-data 20kb");
     cluster.nodes[2].wait_for_log("max-data is reached");
     fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
-    eventually_equals("there is room", &Reply::ok(), || full.run("SET more value"));
+    eventually_equals("writes are accepted again", &Reply::ok(), || full.run("SET more value"));
 }

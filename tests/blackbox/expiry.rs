@@ -26,12 +26,12 @@ fn expired_collections_leave_the_disk_of_every_replica() {
         let replies = client.pipeline(&lines);
         replies.iter().map(|reply| format!("{reply:?}").matches(&state).count()).sum::<usize>()
     };
-    eventually_equals("two replicas have deleted what has expired", &(2 * (KEYS - 1)), || {
+    eventually_equals("two replicas have deleted the expired keys", &(2 * (KEYS - 1)), || {
         deleted(&mut clients[0])
     });
     cluster.nodes[2].restart();
     cluster.wait_formed();
-    eventually_equals("all three have", &(3 * (KEYS - 1)), || deleted(&mut clients[0]));
+    eventually_equals("all three replicas have deleted the expired keys", &(3 * (KEYS - 1)), || deleted(&mut clients[0]));
     assert_eq!(clients[0].run("HGET h:0 field"), Reply::bulk("value"));
 }
 
@@ -46,7 +46,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     clients[1].pipeline(&stay);
     // This key is overwritten before it expires, so only its expiry index entry is removed.
     clients[2].run("SET e:0 again");
-    eventually("the sweepers have swept", || {
+    eventually("every node has swept the expired keys", || {
         let swept: Vec<u64> = clients.iter_mut().map(expired_keys).collect();
         let expected = vec![KEYS as u64 - 1; 3];
         if swept == expected { Ok(()) } else { Err(format!("{swept:?}")) }
@@ -60,7 +60,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     }
     let replicas = clients[0].run("GYRE REPLICAS e:1");
     let expired = format!("{:?}", Reply::bulk("expired"));
-    assert_eq!(format!("{replicas:?}").matches(&expired).count(), 3, "all three say so");
+    assert_eq!(format!("{replicas:?}").matches(&expired).count(), 3, "all three replicas must report the key as expired");
     // A swept key behaves like a new key.
     assert_eq!(clients[0].run("INCR e:1"), Reply::Integer(1));
     assert_eq!(clients[1].run("SET e:2 new NX"), Reply::ok());
@@ -76,7 +76,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     cluster.nodes[2].restart();
     cluster.wait_formed();
     let mut returned = cluster.client(2);
-    eventually_equals("the node that was down has swept", &1, || expired_keys(&mut returned));
+    eventually_equals("the restarted node has swept the key", &1, || expired_keys(&mut returned));
     assert_eq!(returned.run("GET late"), Reply::Null);
     assert_eq!(returned.run("GET e:3"), Reply::bulk("tail"));
 }

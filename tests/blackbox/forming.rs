@@ -35,7 +35,7 @@ fn five_nodes_keep_each_key_three_times_and_serve_it_from_anywhere() {
             assert_eq!(
                 client.run(&format!("GET key:{key}")),
                 Reply::bulk(&format!("value:{key}")),
-                "by node {index}"
+                "through node {index}"
             );
         }
         assert_eq!(client.run("DBSIZE"), Reply::Integer(100));
@@ -52,7 +52,7 @@ fn five_nodes_keep_each_key_three_times_and_serve_it_from_anywhere() {
 fn nodes_find_each_other_though_only_clients_reach_the_announced_host() {
     let mut cluster = Cluster::start_with(3, &["--announce-host", "127.0.0.9"]);
     let nodes = cluster.client(0).run("CLUSTER NODES").text();
-    assert!(nodes.lines().all(|line| line.contains(" 127.0.0.9:")), "clients are told: {nodes}");
+    assert!(nodes.lines().all(|line| line.contains(" 127.0.0.9:")), "clients must get the announced host: {nodes}");
     // During bootstrap, nodes dialed the seeds. After a restart, they dial the addresses that the members
     // advertise.
     for node in &mut cluster.nodes {
@@ -72,16 +72,16 @@ fn a_fresh_node_waits_for_seeds_that_it_cannot_reach() {
     let seeds = seeds(&nodes);
     nodes[0].start(&["--seeds", &seeds]);
     let mut client = nodes[0].client_before_ready();
-    nodes[0].wait_for_log("the cluster has not formed yet");
-    nodes[0].wait_for_log("no link to a peer yet");
+    nodes[0].wait_for_log("waiting for the cluster to bootstrap");
+    nodes[0].wait_for_log("cannot connect to a peer yet");
     assert!(nodes[0].cluster_info().unwrap_err().starts_with("UNAVAILABLE "));
     let refused = client.run("SET k v");
     assert!(refused.error().starts_with("UNAVAILABLE "), "{refused:?}");
 
     nodes[1].start(&["--seeds", &seeds]);
     for node in &nodes {
-        eventually_equals("both form one cluster", &Ok(("ok".to_string(), 2)), || node.cluster_info());
-        eventually_equals("both are up", &0, || node.sees_down());
+        eventually_equals("both nodes form one cluster", &Ok(("ok".to_string(), 2)), || node.cluster_info());
+        eventually_equals("both nodes are up", &0, || node.sees_down());
     }
     assert_eq!(client.run("SET k v"), Reply::ok());
     assert_eq!(nodes[1].client().run("GET k"), Reply::bulk("v"));
@@ -95,8 +95,8 @@ fn a_node_that_comes_later_serves_at_once_and_gets_its_part() {
     let mut late = Node::new(dir.path(), "late");
     late.start(&["--seeds", &seeds(&cluster.nodes)]);
     let mut client = late.client_soon();
-    eventually_equals("it joins", &Ok(("ok".to_string(), 4)), || late.cluster_info());
-    eventually_equals("it reads", &Reply::bulk("v"), || client.run("GET k"));
+    eventually_equals("the node joins", &Ok(("ok".to_string(), 4)), || late.cluster_info());
+    eventually_equals("the new node serves reads", &Reply::bulk("v"), || client.run("GET k"));
     assert_eq!(client.run("SET k w"), Reply::ok());
     assert_eq!(cluster.client(1).run("GET k"), Reply::bulk("w"));
     let own = client.run("CLUSTER MYID").text();
@@ -105,7 +105,7 @@ fn a_node_that_comes_later_serves_at_once_and_gets_its_part() {
         let line = lines.lines().find(|line| line.starts_with(&own)).unwrap();
         !line.ends_with("connected")
     };
-    eventually_within(Duration::from_secs(120), "it owns slots", || {
+    eventually_within(Duration::from_secs(120), "the new node owns slots", || {
         if has_slots() { Ok(()) } else { Err("none") }
     });
     assert_eq!(cluster.client(2).run("GET k"), Reply::bulk("w"));
@@ -117,7 +117,7 @@ fn a_data_directory_of_another_cluster_name_is_refused() {
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--cluster-name", "one"]);
     node.client_soon();
-    eventually_equals("it forms", &Ok(("ok".to_string(), 1)), || node.cluster_info());
+    eventually_equals("the cluster forms", &Ok(("ok".to_string(), 1)), || node.cluster_info());
     assert!(node.terminate().success());
     node.start(&["--cluster-name", "two"]);
     assert!(!node.wait_end().success());
@@ -158,11 +158,11 @@ fn a_node_that_lost_its_disk_comes_back_empty_under_its_id_as_a_later_incarnatio
     cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id]);
     cluster.wait_formed();
     let log = cluster.nodes[2].log();
-    assert!(log.contains("its disk is empty"), "it says so: {log}");
+    assert!(log.contains("its data directory is empty"), "the log must report the empty disk: {log}");
     let mut back = cluster.client(2);
     assert_eq!(back.status("node"), id);
     let after: i64 = back.status("incarnation").parse().unwrap();
-    assert!(after > before, "{after} comes after {before}");
+    assert!(after > before, "incarnation {after} must exceed {before}");
     for (count, client) in (11..).zip(&mut cluster.clients()) {
         assert_eq!(client.run("INCRBY counter 1"), Reply::Integer(count));
         for key in 0..200 {

@@ -23,14 +23,14 @@ fn a_node_is_well_only_while_all_slots_have_a_quorum() {
         node.start(if index == 0 { &flags } else { &flags[..2] });
     }
     let mut client = nodes[0].client_soon();
-    eventually("one more may stop", || {
+    eventually("a node can be stopped safely", || {
         let output = nodes[0].operate(&["status", "--can-stop"]);
         if output.status.success() { Ok(()) } else { Err(output) }
     });
     assert_eq!(word(&mut client), "ok");
 
     nodes[2].kill();
-    eventually_equals("the first is noticed", &1, || nodes[0].sees_down());
+    eventually_equals("one node is marked down", &1, || nodes[0].sees_down());
     let output = nodes[0].operate(&["status", "--can-stop"]);
     let text = String::from_utf8(output.stderr).unwrap();
     let down = format!("down: {}", nodes[2].address());
@@ -39,7 +39,7 @@ fn a_node_is_well_only_while_all_slots_have_a_quorum() {
     assert!(http(http_port, "/healthz").unwrap().0.contains(" 200 "));
 
     nodes[1].kill();
-    eventually_equals("the second is noticed", &2, || nodes[0].sees_down());
+    eventually_equals("two nodes are marked down", &2, || nodes[0].sees_down());
     assert_eq!(word(&mut client), "unavailable");
     let (line, body) = http(http_port, "/healthz").unwrap();
     assert!(line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"), "{line} {body}");
@@ -58,7 +58,7 @@ fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
     for node in &cluster.nodes[1..] {
         node.freeze();
     }
-    eventually("a quorum is out of reach", || match client.run("SET k v") {
+    eventually("no quorum is reachable", || match client.run("SET k v") {
         Reply::Error(error) if error.starts_with("UNAVAILABLE") => Ok(()),
         reply => Err(reply),
     });
@@ -68,7 +68,7 @@ fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
     for node in &cluster.nodes[1..] {
         node.thaw();
     }
-    eventually_equals("they are back", &"ok".to_string(), || word(&mut client));
+    eventually_equals("the node is healthy again", &"ok".to_string(), || word(&mut client));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn who_waits_for_a_seed_names_it_and_says_why() {
         let mut node = Node::new(dir.path(), &seed);
         node.start(&["--seeds", &seed]);
         let mut client = node.client_before_ready();
-        eventually("a client reads it", || {
+        eventually("the error names the seed and the reason", || {
             let error = client.run("SET k v").error().to_string();
             let is_told = error.starts_with("UNAVAILABLE") && error.contains(&seed) && error.contains(why);
             if is_told { Ok(()) } else { Err(error) }
@@ -109,9 +109,9 @@ fn an_operator_is_warned_before_the_disk_is_full() {
         value.unwrap().trim().parse::<f64>().unwrap()
     };
     assert!(gauge("gyre_disk_free_bytes") < 2.0 * gauge("gyre_disk_reserve_bytes"), "{metrics}");
-    eventually_equals("writes go on", &Reply::ok(), || client.run("SET k v"));
+    eventually_equals("writes still succeed", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("CONFIG SET disk-reserve 1mb"), Reply::ok());
-    node.wait_for_log("the disk has enough room again");
+    node.wait_for_log("the disk has enough free space again");
     let text = String::from_utf8(node.operate(&["status"]).stdout).unwrap();
     assert!(!text.contains(WARNING), "{text}");
 }

@@ -40,7 +40,7 @@ fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> A
     let _ = stream.write_all(body);
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).unwrap();
-    let end = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("an answer has a head");
+    let end = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("a response has a header section");
     let head = String::from_utf8(answer[..end].to_vec()).unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     Answer { status, head, body: answer[end + 4..].to_vec() }
@@ -60,7 +60,7 @@ fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
         node.start(&[flags, &["--seeds", &seeds, "--http-port", &port.to_string()]].concat());
     }
     for &port in &http {
-        eventually("the node is well", || match TcpStream::connect(("127.0.0.1", port)) {
+        eventually("the node is healthy", || match TcpStream::connect(("127.0.0.1", port)) {
             Ok(_) if get(port, "/healthz").status == 200 => Ok(()),
             other => Err(other),
         });
@@ -154,7 +154,7 @@ fn who_hangs_up_keeps_no_node_from_stopping() {
     nodes[1].thaw();
     nodes[2].thaw();
     assert!(nodes[0].terminate().success());
-    assert!(!nodes[0].log().contains("commands were still under way"));
+    assert!(!nodes[0].log().contains("commands were still in progress"));
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_password_guards_keys_and_too_few_nodes_are_told() {
     nodes[1].kill();
     nodes[2].kill();
     let refused =
-        eventually("both are missed", || match send(port, "GET", "/kv/k?mode=strict", &[token], b"") {
+        eventually("both peers are considered down", || match send(port, "GET", "/kv/k?mode=strict", &[token], b"") {
             answer if answer.status == 503 => Ok(answer),
             answer => Err(answer),
         });
@@ -225,7 +225,7 @@ fn a_node_that_has_left_is_no_peer_that_is_down() {
     let is_peer = || get(http[0], "/metrics").text().contains("gyre_peer_up{");
     assert!(is_peer());
     assert_eq!(nodes[1].client().run("GYRE TOPOLOGY LEAVE"), Reply::ok());
-    eventually("it is gone", || if is_peer() { Err(()) } else { Ok(()) });
+    eventually("the peer is removed from the metrics", || if is_peer() { Err(()) } else { Ok(()) });
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn dashboard_and_alerts_name_only_metrics_that_there_are() {
     let named: Vec<_> =
         words.filter(|word| word.starts_with("gyre_") || word.starts_with("process_")).collect();
     assert!(named.len() > 20);
-    eventually("all are exported", || {
+    eventually("all metrics are exported", || {
         let metrics = get(http[0], "/metrics");
         let exported: Vec<_> =
             metrics.text().lines().filter_map(|line| line.split([' ', '{']).next()).collect();
@@ -262,7 +262,7 @@ fn parameters_need_the_permissions_of_their_redis_commands() {
         }
     }
     let context = format!("Gyre-Context: {}", get(http[0], "/kv/k").header("gyre-context").unwrap());
-    assert_eq!(send(http[0], "PUT", "/kv/k", &[user, &context], b"").status, 403, "that is VC.SET");
+    assert_eq!(send(http[0], "PUT", "/kv/k", &[user, &context], b"").status, 403, "a PUT with a context needs the VC.SET permission");
 }
 
 #[test]

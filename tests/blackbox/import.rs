@@ -55,8 +55,8 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("dump.rdb");
     succeeded(&node.operate(&["export", file.to_str().unwrap()]));
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside the file");
-    assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "others cannot read it");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the export must leave no temporary file");
+    assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "the file must be private to its owner");
     client.run("FLUSHALL");
     client.run("FUNCTION FLUSH");
     succeeded(&node.operate(&["import", file.to_str().unwrap()]));
@@ -65,7 +65,7 @@ fn keys_come_over_from_a_dump_file_and_go_into_another() {
     client.run("SET string mine");
     client.run("DEL empty");
     let text = succeeded(&node.operate(&["import", DUMP, "--keep"]));
-    assert!(text.starts_with(&format!("1 keys; {KEYS} more were there already")), "{text}");
+    assert!(text.starts_with(&format!("1 keys; {KEYS} more already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
     succeeded(&node.operate(&["import", DUMP]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
@@ -139,7 +139,7 @@ fn a_key_is_named_and_left_out_if_one_of_its_commands_cannot_be_replayed() {
     let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
     let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
     assert!(text.contains("2 could not") && text.contains("NO.SUCH h: unknown command"), "{text}");
-    assert!(text.contains("SET t: syntax error; this key of database 0 is left out"), "{text}");
+    assert!(text.contains("SET t: syntax error; this key of database 0 is skipped"), "{text}");
     assert_eq!(cluster.client(0).run("KEYS *").array(), [Reply::bulk("s")]);
 }
 
@@ -249,7 +249,7 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
     );
     check(&mut client);
     assert_eq!(client.run("LINDEX list:short -1"), Reply::bulk("more"));
-    assert_eq!(client.run("EXISTS short"), Reply::Integer(0), "it has expired long ago");
+    assert_eq!(client.run("EXISTS short"), Reply::Integer(0), "the key expired long ago");
     client.run("SELECT 3");
     assert_eq!(client.run("GET later"), Reply::bulk("2"));
     assert_eq!(client.run("PEXPIRETIME later"), Reply::Integer(4_102_444_800_000));
@@ -268,13 +268,13 @@ fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
     append_only(&at("swaps"), &["SET k 1", "SWAPDB 0 1"]);
     append_only(&at("next"), &["SET next 1"]);
     fs::write(at("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
-    assert!(failure(&import("")).contains("cut: it ends too early"));
+    assert!(failure(&import("")).contains("cut: the data is truncated"));
     assert!(failure(&import("swaps")).contains("BGREWRITEAOF"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
     let cut = import("cut");
     succeeded(&cut);
     let warnings = String::from_utf8_lossy(&cut.stderr);
-    assert!(warnings.contains("is cut off") && warnings.contains("has no EXEC"), "{warnings}");
+    assert!(warnings.contains("is truncated") && warnings.contains("has no EXEC"), "{warnings}");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
     // A database index that the cluster lacks does not affect keys in other databases.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
@@ -293,7 +293,7 @@ fn what_cannot_come_over_is_named() {
     let path = file.to_str().unwrap();
     assert!(failure(&node.operate(&["import", path])).contains("No such file"));
     fs::write(&file, "SQLite format 3").unwrap();
-    assert!(failure(&node.operate(&["import", path])).contains("no command stands where one should"));
+    assert!(failure(&node.operate(&["import", path])).contains("expected a RESP command"));
     let mut damaged = fs::read(DUMP).unwrap();
     let end = damaged.len() - 1;
     damaged[end] ^= 1;
@@ -302,12 +302,12 @@ fn what_cannot_come_over_is_named() {
     assert_eq!(
         cluster.client(0).run("DBSIZE"),
         Reply::Integer(0),
-        "any value may be the one that is damaged"
+        "no key may be imported, because any value may be the corrupted one"
     );
     assert!(failure(&node.operate(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", mute.local_addr().unwrap());
-    assert!(failure(&node.operate(&["import", &url])).contains("does not answer in time"));
+    assert!(failure(&node.operate(&["import", &url])).contains("the server timed out"));
     let databases = ["import", DUMP];
     let mut small = Cluster::start_with(1, &["--databases", "2"]);
     small.wait_formed();

@@ -67,7 +67,7 @@ fn many_values_of_a_megabyte_at_once_only_take_their_time() {
         }
     });
     // A quorum has the keys, but this node may be the third replica.
-    eventually_equals("all are there", &Reply::Integer(271), || cluster.client(0).run("DBSIZE"));
+    eventually_equals("all keys are counted", &Reply::Integer(271), || cluster.client(0).run("DBSIZE"));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn a_value_of_hundreds_of_megabytes_is_kept_and_read_by_every_node_in_bounded_me
         }
         for (index, node) in cluster.nodes.iter().enumerate() {
             let peak = node.memory_peak() as usize;
-            eprintln!("node {index}: {} MB at most for {megabytes} MB", peak / MEGABYTE);
+            eprintln!("node {index}: peak of {} MB for a value of {megabytes} MB", peak / MEGABYTE);
             assert!(
                 peak <= COPIES_MAX * value.len() + OWN_BYTES_MAX,
                 "node {index}: {peak} for {megabytes} MB"

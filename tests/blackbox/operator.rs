@@ -114,7 +114,7 @@ fn a_worker_without_work_sleeps() {
     let (begun, before) = (Instant::now(), sleeps());
     thread::sleep(Duration::from_secs(2));
     let a_second = (sleeps() - before) / begun.elapsed().as_secs();
-    assert!(a_second < 50, "it wakes up {a_second} times a second");
+    assert!(a_second < 50, "the worker wakes up {a_second} times per second");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn clients_never_take_the_files_of_the_store() {
     assert_eq!(
         client.run("CONFIG GET maxclients").array()[1],
         Reply::bulk("141"),
-        "700 but for two reserves of 256, and a quarter for HTTP"
+        "700 minus two reserves of 256, minus a quarter for HTTP"
     );
     node.wait_for_log("maxclients has been reduced from 10000 to 141");
     let refused = client.run("CONFIG SET maxclients 142");
@@ -146,7 +146,7 @@ fn clients_never_take_the_files_of_the_store() {
     }
     assert_eq!(client.run("STRLEN 7"), Reply::Integer(1 << 20));
     drop(idle);
-    eventually_equals("there is room again", &Reply::ok(), || {
+    eventually_equals("new clients are accepted again", &Reply::ok(), || {
         node.client().try_run("AUTH p").unwrap_or(Reply::Null)
     });
 }
@@ -172,7 +172,7 @@ fn who_waits_because_he_asked_to_is_counted() {
     assert_eq!(waiting.run("SET k v"), Reply::ok());
     waiting.send_raw(b"WAIT 7 2000\r\n").unwrap();
     let blocked = |client: &mut Client, count: u32| {
-        eventually("blocked_clients follows", || {
+        eventually("blocked_clients is updated", || {
             let info = client.run("INFO clients").text();
             if info.contains(&format!("blocked_clients:{count}\r\n")) { Ok(()) } else { Err(info) }
         });
@@ -190,9 +190,9 @@ fn health_and_metrics_are_told_over_http() {
     let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
     let seeds = crate::support::cluster::seeds(&nodes);
     nodes[0].start(&["--seeds", &seeds, "--http-port", &flag]);
-    let (status, body) = eventually("the node answers", || http(http_port, "/healthz"));
+    let (status, body) = eventually("the node responds over HTTP", || http(http_port, "/healthz"));
     assert!(
-        status.contains(" 503 ") && body.starts_with("forming: the cluster has not formed yet"),
+        status.contains(" 503 ") && body.starts_with("bootstrapping: the cluster has not formed yet"),
         "{status} {body}"
     );
     nodes[1].start(&["--seeds", &seeds]);
@@ -201,11 +201,11 @@ fn health_and_metrics_are_told_over_http() {
         other => Err(other),
     });
     let mut client = nodes[0].client();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET k v"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     client.run("GET k");
     let (status, body) = http(http_port, "/metrics").unwrap();
     assert!(status.contains(" 200 "), "{status}");
-    for line in ["gyre_ring_formed 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"] {
+    for line in ["gyre_ring_bootstrapped 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"] {
         assert!(body.lines().any(|present| present == line), "no {line} in\n{body}");
     }
 }
@@ -270,10 +270,10 @@ fn what_the_replicas_of_a_key_hold_is_shown() {
     assert_eq!(replicas.len(), 3);
     let versions: BTreeSet<_> =
         replicas.iter().map(|replica| replica.field("version").unwrap().clone()).collect();
-    assert_eq!(versions.len(), 2, "two have the newest, one says nothing: {shown:?}");
+    assert_eq!(versions.len(), 2, "two replicas must have the newest version, and one must not respond: {shown:?}");
     for replica in &replicas {
         let (state, bytes) = match replica.field("address") == Some(&dead) {
-            true => (Reply::bulk("silent"), Reply::Null),
+            true => (Reply::bulk("unresponsive"), Reply::Null),
             false => (Reply::bulk("live"), Reply::Integer(6)),
         };
         assert_eq!((replica.field("state"), replica.field("bytes")), (Some(&state), Some(&bytes)));
@@ -282,7 +282,7 @@ fn what_the_replicas_of_a_key_hold_is_shown() {
     cluster.wait_formed();
     client.run("CONSISTENCY READ ALL");
     assert_eq!(client.run("GET k"), Reply::bulk("second"));
-    eventually_equals("all hold the newest", &Some(Reply::Integer(1)), || {
+    eventually_equals("all replicas have the newest version", &Some(Reply::Integer(1)), || {
         client.run("GYRE REPLICAS k").field("agree").cloned()
     });
 }
@@ -311,7 +311,7 @@ impl Dev {
         let lines = BufReader::new(dev.0.stdout.take().unwrap()).lines().map(Result::unwrap);
         let hint =
             lines.skip_while(|line| !line.contains("redis-cli")).take(4).collect::<Vec<_>>().join("\n");
-        assert!(hint.contains(&format!("-p {first}")), "it says how to connect: {hint}");
+        assert!(hint.contains(&format!("-p {first}")), "missing connection instructions: {hint}");
         (dev, hint)
     }
 }
@@ -324,7 +324,7 @@ fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
     assert_eq!(Client::connect(first).run("SET k v"), Reply::ok());
     assert_eq!(Client::connect(first + 2).run("GET k"), Reply::bulk("v"));
     kill_process(Pid::from_child(&dev.0), Signal::INT).unwrap();
-    let status = eventually("it stops", || dev.0.try_wait().unwrap().ok_or("it runs on"));
+    let status = eventually("gyre dev exits", || dev.0.try_wait().unwrap().ok_or("still running"));
     assert!(status.success(), "{status}");
     assert!((first..first + 3).all(|port| Client::try_connect(("127.0.0.1", port)).is_err()));
 

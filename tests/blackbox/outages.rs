@@ -50,7 +50,7 @@ fn quorum_survives_one_node_and_one_survives_two() {
 
     cluster.nodes[1].kill();
     let refusal = Reply::Error("UNAVAILABLE needed 2 alive 1".into());
-    eventually_equals("QUORUM writes are refused", &refusal, || clients[0].run("SET key:0 third"));
+    eventually_equals("QUORUM writes are rejected", &refusal, || clients[0].run("SET key:0 third"));
     assert_eq!(clients[0].run("GET key:0"), refusal);
     assert_eq!(clients[0].run("INCR counter"), refusal);
     assert_eq!(clients[0].run("DEL key:0"), refusal);
@@ -134,7 +134,7 @@ fn a_flush_reaches_a_node_that_was_down() {
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
     // Its local replica is flushed too.
     client.run("CONSISTENCY ONE");
-    eventually("its own keys are gone", || {
+    eventually("the node's local keys are flushed", || {
         let left: Vec<usize> =
             (0..KEYS).filter(|key| client.run(&format!("GET key:{key}")) != Reply::Null).collect();
         if left.is_empty() { Ok(()) } else { Err(left) }

@@ -40,7 +40,7 @@ fn a_message_reaches_subscribers_at_every_node() {
     for subscriber in &mut subscribers {
         assert_eq!(change(subscriber, "SUBSCRIBE news other", 2), 2);
         assert_eq!(change(subscriber, "PSUBSCRIBE n?ws", 1), 3);
-        assert_eq!(change(subscriber, "SSUBSCRIBE news", 1), 1, "shard channels count alone");
+        assert_eq!(change(subscriber, "SSUBSCRIBE news", 1), 1, "shard channels are counted separately");
     }
     for (at, publisher) in publishers.iter_mut().enumerate() {
         let text = format!("from-{at}");
@@ -51,9 +51,9 @@ fn a_message_reaches_subscribers_at_every_node() {
             assert_eq!(next(subscriber), bulks(&["pmessage", "n?ws", "news", &text]));
             assert_eq!(next(subscriber), bulks(&["smessage", "news", &text]));
         }
-        assert_eq!(publisher.run("PUBLISH nobody x"), Reply::Integer(0));
-        let numbers = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("nobody"), Reply::Integer(0)];
-        assert_eq!(publisher.run("PUBSUB NUMSUB news nobody"), Reply::Array(numbers.to_vec()));
+        assert_eq!(publisher.run("PUBLISH empty x"), Reply::Integer(0));
+        let numbers = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("empty"), Reply::Integer(0)];
+        assert_eq!(publisher.run("PUBSUB NUMSUB news empty"), Reply::Array(numbers.to_vec()));
         assert_eq!(publisher.run("PUBSUB CHANNELS"), Reply::Array(bulks(&["news", "other"])));
         assert_eq!(publisher.run("PUBSUB CHANNELS o*"), Reply::Array(bulks(&["other"])));
         assert_eq!(publisher.run("PUBSUB SHARDCHANNELS"), Reply::Array(bulks(&["news"])));
@@ -64,7 +64,7 @@ fn a_message_reaches_subscribers_at_every_node() {
     // Disconnected clients are unsubscribed.
     subscribers.clear();
     for publisher in &mut publishers {
-        eventually_equals("nobody listens", &Reply::Integer(0), || publisher.run("PUBLISH news x"));
+        eventually_equals("no subscriber remains", &Reply::Integer(0), || publisher.run("PUBLISH news x"));
     }
     assert_eq!(publishers[0].run("PUBSUB CHANNELS"), Reply::Array(vec![]));
 }
@@ -91,7 +91,7 @@ fn messages_of_one_connection_arrive_in_order_where_every_node_is_a_replica() {
     assert_eq!(seen, 480);
 }
 
-/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Calls `see` with
+/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Invokes the callback with
 /// the channel and round number of each message that a subscriber on another node receives.
 fn publish_in_order(replication_factor: &str, mut see: impl FnMut(&str, i32)) {
     let cluster = Cluster::start_with(3, &["--replication-factor", replication_factor]);
@@ -138,7 +138,7 @@ fn messages_go_on_while_a_node_dies_and_through_it_once_it_is_back() {
     let mut publisher = cluster.client(2);
     publisher.run("PUBLISH news alive");
     assert_eq!(next(&mut subscriber), bulks(&["message", "news", "alive"]));
-    eventually_equals("the lost one is not counted", &Reply::Integer(1), || publisher.run("PUBLISH news x"));
+    eventually_equals("the crashed node's subscriber is not counted", &Reply::Integer(1), || publisher.run("PUBLISH news x"));
     cluster.nodes[1].restart();
     let mut back = cluster.nodes[1].client_soon();
     cluster.wait_formed();
@@ -151,7 +151,7 @@ fn messages_go_on_while_a_node_dies_and_through_it_once_it_is_back() {
         seen.truncate(3);
     }
     assert_eq!(seen, bulks(&["pmessage", "other*", "other-news"]));
-    eventually_equals("it counts", &Reply::Integer(1), || back.run("PUBLISH news x"));
+    eventually_equals("the subscriber is counted", &Reply::Integer(1), || back.run("PUBLISH news x"));
 }
 
 /// A channel moves to another node, together with its subscriber state.
@@ -171,11 +171,11 @@ fn no_message_is_missed_while_a_node_joins() {
         round += 1;
         let has_joined = cluster.nodes.iter().all(|node| node.cluster_info() == Ok(("ok".into(), 3)));
         rounds_after += i32::from(has_joined);
-        assert!(round < 100_000, "it never joins");
+        assert!(round < 100_000, "the node never joined");
     }
     let mut joined = cluster.client(2);
     for channel in &channels {
-        eventually_equals("it counts", &Reply::Integer(1), || {
+        eventually_equals("the subscriber is counted", &Reply::Integer(1), || {
             let count = joined.run(&format!("PUBLISH {channel} x"));
             assert_eq!(next(&mut subscriber), bulks(&["message", channel, "x"]));
             count
@@ -183,7 +183,7 @@ fn no_message_is_missed_while_a_node_joins() {
     }
 }
 
-/// In that case, no node tracks the channel's subscriber count.
+/// While its replica is down, no node tracks the channel's subscriber count.
 #[test]
 fn a_channel_whose_replica_is_dead_goes_on() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);
@@ -215,7 +215,7 @@ fn a_frozen_node_holds_up_nobody() {
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     cluster.nodes[1].thaw();
     for _ in 0..50 {
-        assert_eq!(next(&mut clients[1]), bulks(&["message", "news", "x"]), "it had them in its queue");
+        assert_eq!(next(&mut clients[1]), bulks(&["message", "news", "x"]), "the frozen node's messages must be queued");
     }
 }
 
@@ -270,14 +270,14 @@ fn a_subscriber_that_does_not_read_is_closed_and_the_others_miss_nothing() {
         publisher.run(&format!("PUBLISH news {text}"));
         assert_eq!(next(&mut fast)[2], Reply::bulk(&text));
     }
-    eventually_equals("the slow one is gone", &Reply::Integer(1), || {
+    eventually_equals("the slow subscriber is disconnected", &Reply::Integer(1), || {
         let count = publisher.run("PUBLISH news x");
         next(&mut fast);
         count
     });
     cluster.nodes[0].wait_for_log("client-output-buffer-limit");
     let left = slow.rest().unwrap_or_default();
-    assert!(left.len() < 600 * text.len(), "it was not sent everything");
+    assert!(left.len() < 600 * text.len(), "the slow subscriber must not receive every message");
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn whatever_is_published_or_listened_to_nothing_breaks() {
         for _ in 0..clients {
             assert_eq!(next(&mut subscriber).last(), Some(&Reply::Bulk(name.to_vec())));
         }
-        assert!(clients >= 2, "{name:?}: the name itself, and a star");
+        assert!(clients >= 2, "{name:?}: the channel and the pattern * must both match");
         assert_eq!(publisher.call(&[b"SPUBLISH", name, b""]), Reply::Integer(1));
         assert_eq!(
             next(&mut subscriber),

@@ -48,20 +48,20 @@ fn wait_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
             assert!(Instant::now() < deadline, "node {index}: {:#}", status(cluster, index));
             std::thread::sleep(Duration::from_millis(200));
         }
-        assert_eq!(purged(cluster, index), keys, "of node {index}, and nothing else");
+        assert_eq!(purged(cluster, index), keys, "node {index} purged too many keys");
     }
 }
 
 /// Waits until the replicas agree on a GC watermark, which requires a full anti-entropy pass on each.
 fn wait_horizon(cluster: &Cluster) {
     let deadline = Instant::now() + PURGED_TIME_MAX;
-    while status(cluster, 0)["purge-horizon-seconds"].is_null() {
+    while status(cluster, 0)["gc-watermark-age-seconds"].is_null() {
         assert!(Instant::now() < deadline, "{:#}", status(cluster, 0));
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
-/// Counts the replicas that report `key` in state `how`: `live`, `deleted` or `absent`.
+/// Counts the replicas that report `key` in the given state: `live`, `deleted` or `absent`.
 fn held(client: &mut Client, key: &str, how: &str) -> usize {
     let shown = client.run(&format!("GYRE REPLICAS {key}"));
     let Some(Reply::Array(replicas)) = shown.field("replicas") else { panic!("{shown:?}") };
@@ -84,7 +84,7 @@ fn assert_gone(cluster: &Cluster, names: std::ops::Range<usize>) {
         client.run("CONSISTENCY READ ONE");
         let lines: Vec<String> = names.clone().map(|key| format!("GET d:{key}")).collect();
         // A node that has just restarted forwards reads to its peers, and may not be connected to them yet.
-        let shown = eventually("every read is answered", || {
+        let shown = eventually("every read succeeds", || {
             let replies = client.pipeline(&lines);
             if replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
                 Err(replies)
@@ -112,10 +112,10 @@ fn deleted_and_expired_keys_are_gone_from_every_disk_and_may_be_written_again() 
     client.pipeline(&short);
     delete_all(&mut client, 0..200);
     client.pipeline(&(0..10).map(|key| format!("DEL c:{key}")).collect::<Vec<_>>());
-    assert_eq!(status(&cluster, 0)["purge-horizon-seconds"], Value::Null, "nothing is agreed on yet");
+    assert_eq!(status(&cluster, 0)["gc-watermark-age-seconds"], Value::Null, "there is no GC watermark yet");
     wait_purged(&cluster, &[0, 1, 2], 200 + 10 + 40);
     assert_gone(&cluster, 0..200);
-    let horizon = status(&cluster, 1)["purge-horizon-seconds"].as_u64().unwrap();
+    let horizon = status(&cluster, 1)["gc-watermark-age-seconds"].as_u64().unwrap();
     assert!(horizon >= GRACE.as_secs(), "{horizon}");
     assert_eq!(held(&mut client, "d:7", "absent"), 3);
     assert_eq!(held(&mut client, "d:299", "live"), 3);
@@ -145,7 +145,7 @@ fn a_node_that_is_down_holds_purging_up_and_what_it_missed_stays_deleted() {
     for up in [0, 1] {
         let shown = status(&cluster, up);
         assert_eq!(shown["purged-keys"], 0, "{shown:#}");
-        let held_up_by = shown["purge-held-up-by"].as_array().unwrap();
+        let held_up_by = shown["gc-blocked-by"].as_array().unwrap();
         for down in [2, 3] {
             assert!(
                 held_up_by.contains(&Value::from(cluster.nodes[down].address().to_string())),
@@ -164,7 +164,7 @@ fn a_node_that_is_down_holds_purging_up_and_what_it_missed_stays_deleted() {
         std::thread::sleep(Duration::from_millis(200));
     }
     assert_gone(&cluster, 0..300);
-    assert!(cluster.nodes.iter().all(|node| !node.log().contains("AWAY FOR LONGER")));
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains("DOWN FOR LONGER")));
 }
 
 #[test]
@@ -181,31 +181,31 @@ fn a_node_away_for_longer_than_the_grace_period_is_told_so_and_rejoins_empty() {
     wait_purged(&cluster, &[0, 1], 300);
     let lapsed = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
-        nodes.iter().filter(|node| node["lapsed"] == true).count()
+        nodes.iter().filter(|node| node["expired"] == true).count()
     };
     assert_eq!(lapsed(&cluster), 1);
     // Its disk holds all the deleted keys and none of the tombstones.
     cluster.nodes[2].restart();
-    cluster.nodes[2].wait_for_log("AWAY FOR LONGER THAN tombstone-grace");
+    cluster.nodes[2].wait_for_log("DOWN FOR LONGER THAN tombstone-grace");
     cluster.wait_formed();
     cluster.nodes[0].wait_for_log("must rejoin empty");
     let aside = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
     let aside = aside
         .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.lapsed-"));
-    assert_eq!(aside.count(), 1, "its data is set aside");
+    assert_eq!(aside.count(), 1, "the old store must be moved aside");
     assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
     // Anti-entropy restores the live keys.
     let mut returned = cluster.client(2);
-    eventually("it holds what it should", || match held(&mut returned, "d:399", "live") {
+    eventually("all three replicas have a live key", || match held(&mut returned, "d:399", "live") {
         3 => Ok(()),
         live => Err(live),
     });
-    eventually("it counts again", || match lapsed(&cluster) {
+    eventually("the node is no longer an expired member", || match lapsed(&cluster) {
         0 => Ok(()),
         lapsed => Err(lapsed),
     });
     assert_gone(&cluster, 0..300);
-    eventually("it holds all that it should", || match returned.run("DBSIZE") {
+    eventually("all live keys are counted", || match returned.run("DBSIZE") {
         Reply::Integer(100) => Ok(()),
         other => Err(other),
     });
@@ -234,6 +234,6 @@ fn a_cluster_that_was_switched_off_for_longer_has_everything() {
     std::thread::sleep(GRACE + GRACE / 2);
     for index in 0..3 {
         assert_eq!(cluster.client(index).run("DBSIZE"), Reply::Integer(100));
-        assert!(!cluster.nodes[index].log().contains("AWAY FOR LONGER"));
+        assert!(!cluster.nodes[index].log().contains("DOWN FOR LONGER"));
     }
 }

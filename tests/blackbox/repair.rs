@@ -33,7 +33,7 @@ fn an_operator_has_replicas_compared_and_sees_that_they_are() {
     assert!(peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)), "{after:#}");
     let completed = |status: &Value| status["completed"].as_u64().unwrap();
     let all: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(all >= 3, "each of three pairs has compared everything: {all}");
+    assert!(all >= 3, "each of the three pairs must complete a session: {all}");
 
     // Repair one slot across its replicas, then all the ranges of one node.
     repair(&cluster, 0, &["--slot", "77"]);
@@ -41,7 +41,7 @@ fn an_operator_has_replicas_compared_and_sees_that_they_are() {
     let more: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
     assert!(more >= all + 3 + 2, "{more} after {all}");
     let text = String::from_utf8(cluster.nodes[0].operate(&["repair", "status"]).stdout).unwrap();
-    assert!(text.contains("only when asked to") && text.contains("16384"), "{text}");
+    assert!(text.contains("on request only") && text.contains("16384"), "{text}");
 }
 
 #[test]
@@ -58,6 +58,6 @@ fn what_cannot_be_compared_is_refused() {
     }
     // A single node has no peers to repair with.
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
-    let status = eventually("the status", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
+    let status = eventually("the repair status is available", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
     assert_eq!(status.field("oldest-unverified-seconds"), Some(&Reply::Null));
 }

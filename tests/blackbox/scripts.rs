@@ -46,7 +46,7 @@ fn a_script_from_eval_outlives_the_node_that_ran_it() {
     let mut cluster = Cluster::start(3);
     assert_eq!(cluster.client(0).call(&[b"EVAL", b"return 1", b"0"]), Reply::Integer(1));
     let cached = || cluster.client(1).info("memory", "number_of_cached_scripts");
-    eventually_equals("another node caches it", &"1".to_string(), cached);
+    eventually_equals("another node has cached the script", &"1".to_string(), cached);
     cluster.nodes[0].kill();
     assert!(exists(&mut cluster.client(2), "return 1"));
 }
@@ -80,7 +80,7 @@ fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
         // The PING cannot begin, and must not keep the node from noticing the disconnect.
         let requests = [encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
         client.send_raw(&requests).unwrap();
-        eventually_equals("it runs", &Some(sha1hex(ENDLESS.as_bytes())), || running(&mut observer));
+        eventually_equals("the script is running", &Some(sha1hex(ENDLESS.as_bytes())), || running(&mut observer));
         drop(client);
         assert_eq!(eval(&mut observer, "return redis.call('GET', KEYS[1])", "k"), Reply::Null);
         assert_eq!(running(&mut observer), None);
@@ -94,7 +94,7 @@ fn an_endless_script_ends_with_its_user_or_at_the_timeout() {
     admin.run("ACL SETUSER app on >p ~* &* +@all");
     app.run("AUTH app p");
     app.send_raw(&encode(&[b"EVAL", b"while true do end", b"0"])).unwrap();
-    eventually("it runs", || running(&mut admin).ok_or(()));
+    eventually("the script is running", || running(&mut admin).ok_or(()));
     assert_eq!(admin.run("ACL DELUSER app"), Reply::Integer(1));
     assert!(app.receive().unwrap().error().contains("its user was deleted"));
 

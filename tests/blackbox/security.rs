@@ -19,7 +19,7 @@ fn a_password_is_asked_first() {
     assert!(wrong.error().starts_with("WRONGPASS "), "{wrong:?}");
     assert_eq!(client.run("GET k"), refusal);
     assert_eq!(client.call(&[b"AUTH", b"open sesame"]), Reply::ok());
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET k v"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
     // A new connection starts unauthenticated, and HELLO can authenticate it too.
     let mut other = node.client();
@@ -39,7 +39,7 @@ fn outer_address() -> Option<std::net::IpAddr> {
 #[test]
 fn protected_mode_turns_strangers_away_with_an_explanation() {
     let Some(address) = outer_address() else {
-        eprintln!("this machine has no address but loopback: nothing to test");
+        eprintln!("skipped: this machine has only a loopback address");
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -100,7 +100,7 @@ fn a_web_page_cannot_run_commands() {
         if !password.is_empty() {
             client.run(&format!("AUTH {password}"));
         }
-        eventually_equals("it serves", &Reply::ok(), || client.run("SET mine kept"));
+        eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET mine kept"));
         let form = "Content-Type: text/plain\r\n\r\nAUTH secret\r\nSET stolen 1\r\nFLUSHALL\r\n";
         for start in [
             "POST / HTTP/1.1\r\nHost: x\r\n",
@@ -117,6 +117,6 @@ fn a_web_page_cannot_run_commands() {
             assert!(page.rest().unwrap_or_default().is_empty(), "{start}");
         }
         assert_eq!(client.run("KEYS *"), Reply::Array(vec![Reply::bulk("mine")]));
-        node.wait_for_log("maybe a web page tries to run commands");
+        node.wait_for_log("possibly a cross-protocol attack");
     }
 }

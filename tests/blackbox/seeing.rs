@@ -15,7 +15,7 @@ fn the_overview_has_what_other_nodes_do_and_who_is_down() {
     cluster.nodes[2].kill();
     cluster.wait_noticed(&[2]);
     let mut client = cluster.client(1);
-    eventually("the first node shows it", || {
+    eventually("the first node reports the activity", || {
         client.pipeline(&vec!["APPEND hot x".into(); 100]);
         let seen = cluster.nodes[0].operate_json(&["top"]);
         let node = |index: usize| {
@@ -24,7 +24,7 @@ fn the_overview_has_what_other_nodes_do_and_who_is_down() {
         };
         let is_shown = seen["commands"][0][0] == "append"
             && seen["hot_keys"][0]["key"] == "hot"
-            && seen["slow"][0]["command"] == "APPEND hot x"
+            && seen["slow_commands"][0]["command"] == "APPEND hot x"
             && node(1)["traffic"]["p99_us"].is_u64()
             && [0, 1].iter().any(|index| node(*index)["load"]["hints"].as_u64() > Some(0))
             && node(2)["state"] == "down";
@@ -38,7 +38,7 @@ fn all_nodes_answer_what_the_user_may_ask_of_one() {
     cluster.client(1).run("STRLEN slow");
     cluster.nodes[2].kill();
     let mut client = cluster.client(0);
-    eventually_equals("each has its own", &[Reply::Integer(0), Reply::Integer(1), Reply::Null], || {
+    eventually_equals("each node reports its own slow log", &[Reply::Integer(0), Reply::Integer(1), Reply::Null], || {
         client.run("SLOWLOG RESET");
         let all = client.run("GYRE ALL SLOWLOG LEN");
         [0, 1, 2].map(|index| all.field(&cluster.nodes[index].address().to_string()).unwrap().clone())
@@ -52,7 +52,7 @@ fn all_nodes_answer_what_the_user_may_ask_of_one() {
 
 /// The next command that `monitor` receives.
 fn shown(monitor: &mut Client) -> String {
-    let Reply::Simple(line) = monitor.receive().unwrap() else { panic!("no line") };
+    let Reply::Simple(line) = monitor.receive().unwrap() else { panic!("expected a simple string") };
     line.split_once("] ").unwrap().1.replace('"', "")
 }
 
@@ -79,7 +79,7 @@ fn the_list_of_clients_shows_what_they_hold() {
     halfway.send_raw(b"MULTI\r\nPING\r\nGET unended").unwrap();
     assert_eq!(deaf.call(&[b"SET", b"long", &vec![b'x'; 1 << 20]]), Reply::ok());
     deaf.send_raw(&b"GET long\r\n".repeat(100)).unwrap();
-    eventually("both are shown", || {
+    eventually("both clients are listed", || {
         let list = asker.run("CLIENT LIST").text();
         let is_behind = |line: &str| line.contains(" events=rw ") && !line.contains(" omem=0 ");
         if list.contains(" multi=1 qbuf=11 ") && list.lines().any(is_behind) { Ok(()) } else { Err(list) }

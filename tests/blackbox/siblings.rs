@@ -6,7 +6,7 @@ use crate::support::{Client, Cluster, Reply};
 /// Returns the causal context and the sibling values of a key.
 fn get(client: &mut Client, key: &str) -> (String, Vec<String>) {
     let [context, values] =
-        <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array()).expect("an array of two");
+        <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array()).expect("the reply has a context and values");
     (context.text(), values.array().into_iter().map(Reply::text).collect())
 }
 
@@ -47,7 +47,7 @@ fn values_stand_side_by_side_until_a_context_has_seen_them() {
     assert_eq!(get(&mut clients[1], "k").1, ["ab", "c"]);
     assert_eq!(set(&mut clients[0], "k", &context, "again"), Reply::ok());
     let (context, values) = get(&mut clients[1], "k");
-    assert_eq!(values, ["again", "ab", "c"], "a context used twice has not seen what was written between");
+    assert_eq!(values, ["again", "ab", "c"], "a reused context must not cover later writes");
     assert_eq!(clients[0].run(&format!("VC.DEL k {context}")), Reply::Integer(3));
     assert_eq!(clients[0].run(&format!("VC.DEL k {context}")), Reply::Integer(0));
     assert_eq!(get(&mut clients[2], "k").1, Vec::<String>::new());
@@ -62,7 +62,7 @@ fn values_expire_each_by_itself() {
     assert_eq!(client.call(&[b"vc.set", b"k", b"", b"later", b"ex", b"1000"]), Reply::ok());
     let ttl = client.run("TTL k").integer();
     assert!((990..=1000).contains(&ttl), "{ttl}");
-    crate::support::eventually_equals("the short one expires", &vec!["later".to_string()], || {
+    crate::support::eventually_equals("the sibling with the short TTL expires", &vec!["later".to_string()], || {
         get(&mut cluster.client(1), "k").1
     });
     for (arguments, text) in [
@@ -83,7 +83,7 @@ fn a_context_that_is_not_this_keys_is_refused_by_name() {
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");
     let (context, _) = get(client, "k");
-    let damaged = "BADCONTEXT the context is damaged, truncated or forged, or of another cluster";
+    let damaged = "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
     let foreign = "BADCONTEXT the context belongs to another key or database";
     let last = if context.ends_with('A') { "Q" } else { "A" };
     let bent = format!("{}{last}", &context[..context.len() - 1]);
@@ -100,7 +100,7 @@ fn a_context_that_is_not_this_keys_is_refused_by_name() {
     let long = vec![b'x'; (8 << 20) + 1];
     let reply = stranger.call(&[b"VC.SET", b"k", b"", &long]);
     assert_eq!(reply.error(), "ERR value exceeds the maximum size of a sibling (8 MiB)");
-    assert_eq!(get(client, "k").1, Vec::<String>::new(), "database 1 has none");
+    assert_eq!(get(client, "k").1, Vec::<String>::new(), "database 1 has no such key");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn plain_commands_take_the_newest_value_and_replace_all() {
     ] {
         assert_eq!(client.run(command), reply, "{command}");
     }
-    assert_eq!(get(client, "k").1, ["20", "10"], "reading changes nothing");
+    assert_eq!(get(client, "k").1, ["20", "10"], "reads must not change the siblings");
     for (command, reply, left) in [
         ("SET k plain", Reply::ok(), Some("plain")),
         ("DEL k", Reply::Integer(1), None),
@@ -145,7 +145,7 @@ fn plain_commands_take_the_newest_value_and_replace_all() {
         set(client, "k", &context, "late");
         let seen = get(client, "k").1;
         let beside: Vec<&str> = ["late"].into_iter().chain(left).collect();
-        assert_eq!(seen, beside, "after {command} the old context has not seen what is there");
+        assert_eq!(seen, beside, "after {command} the old context must not cover the new value");
     }
     fill(client);
     assert_eq!(client.run("RENAME k moved"), Reply::ok());
@@ -168,7 +168,7 @@ fn a_plain_value_is_replaced_by_who_has_seen_it_and_stands_beside_otherwise() {
     assert_eq!(get(&mut clients[0], "k").1, ["seen", "blind"]);
     clients[0].run("INCRBY n 5");
     let (context, values) = get(&mut clients[1], "n");
-    assert_eq!(values, ["5"], "a counter is its sum");
+    assert_eq!(values, ["5"], "a counter is returned as its sum");
     set(&mut clients[1], "n", &context, "7");
     assert_eq!(
         (get(&mut clients[2], "n").1, clients[0].run("INCR n")),

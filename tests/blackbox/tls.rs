@@ -32,11 +32,11 @@ impl Secured {
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();
         node.start(&[&certificates, flags, &["--tls-port", &tls_port]].concat());
         let secured = Secured { node, port, authority, own, _dir: dir };
-        eventually("it answers", || secured.ask(Some(&secured.own)));
+        eventually("the node accepts TLS clients", || secured.ask(Some(&secured.own)));
         secured
     }
 
-    /// Returns the reply to PING for a client that presents `pair`.
+    /// Returns the reply to PING for a client that presents the given certificate, if any.
     fn ask(&self, pair: Option<&Pair>) -> Result<String, String> {
         let ask = || TlsClient::connect(self.port, &self.authority, pair)?.ask("PING");
         ask().map_err(|error| error.to_string())
@@ -61,9 +61,9 @@ fn clients_need_a_certificate_unless_it_is_optional() {
         assert!(secured.ask(Some(&expired)).is_err_and(|error| error.contains("CertificateExpired")));
         assert!(secured.ask(Some(&foreign)).is_err_and(|error| error.contains("fatal alert")));
     }
-    assert_eq!(secured.ask(None), pong, "it is optional");
+    assert_eq!(secured.ask(None), pong, "a client certificate is optional");
     set("no");
-    assert_eq!(secured.ask(Some(&foreign)), pong, "nobody asks for it");
+    assert_eq!(secured.ask(Some(&foreign)), pong, "the server requests no client certificate");
 }
 
 #[test]
@@ -77,14 +77,14 @@ fn who_does_not_finish_a_handshake_is_sent_away_and_keeps_nobody_waiting() {
     let mut plain = Client::connect(secured.port);
     plain.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
     let alert = plain.rest().unwrap();
-    assert!(alert.first() == Some(&21), "an alert of TLS, not {alert:?}");
-    secured.node.wait_for_log("it does not speak TLS");
+    assert!(alert.first() == Some(&21), "expected a TLS alert, got {alert:?}");
+    secured.node.wait_for_log("the other side does not use TLS");
     for mut client in slow {
         client.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
         // Expect EOF, or a reset because the server did not read all the input.
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0);
     }
-    secured.node.wait_for_log("its handshake took longer than 10 s");
+    secured.node.wait_for_log("the handshake took longer than 10 s");
     assert_eq!(secured.ask(None).unwrap(), "+PONG");
 }
 
@@ -94,7 +94,7 @@ fn long_values_and_pipelines_pass() {
     let connect = || TlsClient::connect(secured.port, &secured.authority, None).unwrap();
     let value = "0123456789abcdef".repeat(1 << 20);
     let set = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
-    eventually_equals("it is written", &"+OK".to_string(), || connect().ask(&set).unwrap());
+    eventually_equals("the value is written", &"+OK".to_string(), || connect().ask(&set).unwrap());
     // The replies exceed all intermediate buffers, and the client reads them only after sending all requests.
     let answer = connect().rest_after(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
@@ -110,7 +110,7 @@ fn certificates_are_renewed_under_load() {
     let shown_becomes = |pair: &Pair| {
         let new = certificates(&pair.cert).remove(0);
         eventually(
-            "the new certificate is shown",
+            "the server presents the new certificate",
             || if connect().shown() == new { Ok(()) } else { Err(()) },
         );
     };
@@ -128,11 +128,11 @@ fn certificates_are_renewed_under_load() {
         let renewed = secured.authority.issue("node");
         assert_ne!(first, certificates(&renewed.cert)[0]);
         shown_becomes(&renewed);
-        secured.node.wait_for_log("the TLS certificates have changed");
+        secured.node.wait_for_log("reloaded the TLS certificates");
         // An invalid file is ignored.
         let good = fs::read(&renewed.cert).unwrap();
         fs::write(&renewed.cert, "no certificate").unwrap();
-        secured.node.wait_for_log("changed TLS certificates are refused: those in force stay");
+        secured.node.wait_for_log("cannot load the changed TLS certificates: the previous ones remain in use");
         let before = answered.load(Ordering::Relaxed);
         eventually("clients are served", || {
             if answered.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
@@ -172,13 +172,13 @@ fn links_between_nodes_need_a_certificate_of_the_ca() {
     }
     let mut client = nodes[0].client();
     let value = "v".repeat(3 << 20);
-    eventually_equals("it is written", &Reply::ok(), || client.run(&format!("SET long {value}")));
+    eventually_equals("the value is written", &Reply::ok(), || client.run(&format!("SET long {value}")));
     assert!(nodes.iter().all(|node| node.client().run("GET long") == Reply::bulk(&value)));
 
     let other = Authority::new(dir.path().join("other"));
     let expired = authority.issue_until("expired", 2020);
     let strangers: [(&str, Vec<String>, &str); 3] = [
-        ("plain", Vec::new(), "no link to a peer yet"),
+        ("plain", Vec::new(), "cannot connect to a peer yet"),
         ("foreign", other.flags(&other.issue("foreign")), "invalid peer certificate"),
         ("expired", authority.flags(&expired), "CertificateExpired"),
     ];
@@ -207,7 +207,7 @@ fn http_is_served_by_tls_too() {
         let client = TlsClient::connect(http_port, &secured.authority, None).unwrap();
         client.rest_after(&format!("{request}\r\nHost: localhost\r\nConnection: close\r\n\r\n")).unwrap()
     };
-    eventually("it is well", || {
+    eventually("the node is healthy", || {
         let answer = ask("GET /healthz HTTP/1.1");
         if answer.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(answer) }
     });

@@ -36,8 +36,8 @@ impl Tracker {
     /// Waits for the next invalidation and returns its keys.
     fn told(&mut self) -> Vec<String> {
         let asked = Instant::now();
-        let Reply::Push(items) = self.0.receive().unwrap() else { panic!("nobody has asked for anything") };
-        assert!(asked.elapsed() < STALENESS_MAX, "it took {:?}", asked.elapsed());
+        let Reply::Push(items) = self.0.receive().unwrap() else { panic!("expected a push message") };
+        assert!(asked.elapsed() < STALENESS_MAX, "the invalidation took {:?}", asked.elapsed());
         keys(items)
     }
 }
@@ -67,7 +67,7 @@ fn a_change_through_any_node_is_told_once() {
     assert_eq!(
         reader.run("GET n"),
         (Reply::bulk("1"), vec![]),
-        "it was told of `a` and has not read it since"
+        "`a` was invalidated and not read again, so it is not tracked"
     );
     clients[1].run("INCR n");
     assert_eq!(reader.told(), ["n"]);
@@ -153,10 +153,10 @@ fn who_tracks_prefixes_hears_of_keys_that_it_has_not_read() {
         client.run("SET users 1");
         client.run(line);
     }
-    eventually_equals("it expires", &Reply::Integer(0), || clients[1].run("EXISTS cart:expiring"));
+    eventually_equals("the key expires", &Reply::Integer(0), || clients[1].run("EXISTS cart:expiring"));
     let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
     let mut told = BTreeSet::new();
-    eventually_equals("all are told, and no others", &expected, || {
+    eventually_equals("exactly the matching keys are invalidated", &expected, || {
         // A slow peer causes an invalidation of all keys.
         told.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
         told.clone()
@@ -170,7 +170,7 @@ fn what_expires_is_told_in_time() {
     writer.run("SET k 1 PX 300");
     assert_eq!(reader.run("GET k").0, Reply::bulk("1"));
     assert_eq!(reader.told(), ["k"]);
-    assert_eq!(reader.run("GET k").0, Reply::Null, "not before");
+    assert_eq!(reader.run("GET k").0, Reply::Null, "the invalidation must not precede the expiry");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn in_resp3_another_connection_needs_no_subscription_and_who_reads_hears_when_it
     assert_eq!(keys(push(&mut other)), ["k"]);
     reader.run("GET k");
     drop(other);
-    eventually_equals("it is gone", &false, || {
+    eventually_equals("the redirect target has disconnected", &false, || {
         cluster.client(0).run("CLIENT LIST").text().contains(&format!("id={id} "))
     });
     writer.run("SET k w");
@@ -270,7 +270,7 @@ fn in_resp3_another_connection_needs_no_subscription_and_who_reads_hears_when_it
 fn push(client: &mut Client) -> Vec<Reply> {
     match client.receive().unwrap() {
         Reply::Push(items) => items,
-        other => panic!("nobody has asked for {other:?}"),
+        other => panic!("expected a push message, got {other:?}"),
     }
 }
 

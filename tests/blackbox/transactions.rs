@@ -13,7 +13,7 @@ fn call(client: &mut Client, words: &[&str]) -> Reply {
 fn sum(client: &mut Client, accounts: usize) -> i64 {
     client.run("MULTI");
     (0..accounts).for_each(|account| drop(client.run(&format!("GET account{account}"))));
-    let Reply::Array(values) = client.run("EXEC") else { panic!("no array") };
+    let Reply::Array(values) = client.run("EXEC") else { panic!("expected an array") };
     values.into_iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
 }
 
@@ -88,7 +88,7 @@ fn many_who_write_the_same_keys_all_get_their_turn_and_nobody_sees_a_mixture() {
                 for _ in 0..20 {
                     client.run("MULTI");
                     client.run("MGET key0 key1 key2 key3 key4 key5 key6 key7");
-                    let Reply::Array(replies) = client.run("EXEC") else { panic!("no array") };
+                    let Reply::Array(replies) = client.run("EXEC") else { panic!("expected an array") };
                     let [Reply::Array(values)] = &replies[..] else { panic!("{replies:?}") };
                     assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
                 }
@@ -185,7 +185,7 @@ fn who_waits_to_move_an_element_waits_for_a_missing_node_too() {
     waiter.run("CONSISTENCY ALL");
     thread::scope(|scope| {
         let moved = scope.spawn(move || waiter.run("BLMOVE from to LEFT RIGHT 60"));
-        eventually("it waits", || {
+        eventually("the client blocks", || {
             let info = other.run("INFO clients").text();
             if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
         });
@@ -224,13 +224,13 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
         });
         assert!(busy.join().unwrap().error().contains("killed"));
     });
-    assert_eq!(clients[2].run("GET x"), Reply::Null, "what it had written is gone");
+    assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
 
 /// Regression test: a blocked client woken by both keys used to wake two others, and in one of 200 rounds the
 /// later of these was served first.
 #[test]
-#[ignore = "counts on a machine that does not stall: make nightly"]
+#[ignore = "needs a machine that does not stall: make nightly"]
 fn those_who_wait_for_two_keys_are_served_in_their_order() {
     let cluster = Cluster::start(3);
     let mut pusher = cluster.client(0);
@@ -253,16 +253,16 @@ fn those_who_wait_for_two_keys_are_served_in_their_order() {
         passed += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
     // Each blocked client also polls once a second. On a busy machine, a poll may coincide with the push.
-    assert!(passed <= 1, "in {passed} of {rounds} rounds somebody was passed");
+    assert!(passed <= 1, "in {passed} of {rounds} rounds a client was served out of order");
 }
 
 #[test]
 fn a_client_that_is_gone_takes_nothing_whatever_it_has_sent_behind_its_waiting() {
     let cluster = Cluster::start(1);
     let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
-    waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue ghost\r\n").unwrap();
+    waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue unexpected\r\n").unwrap();
     let mut await_blocked = |count: usize| {
-        eventually("so many wait", || {
+        eventually("blocked_clients has the expected value", || {
             let info = other.run("INFO clients").text();
             if info.contains(&format!("blocked_clients:{count}")) { Ok(()) } else { Err(info) }
         });

@@ -79,7 +79,7 @@ fn whoever_is_deleted_loses_his_connections_to_all_nodes() {
     assert!(listener.try_run("PING").is_err());
     assert_eq!(clients[2].run("PING"), Reply::Simple("PONG".into()));
     // One client deletes its own user, and still receives the reply.
-    assert_eq!(clients[1].run("ACL DELUSER app nobody"), Reply::Integer(1));
+    assert_eq!(clients[1].run("ACL DELUSER app missing"), Reply::Integer(1));
     for client in &mut clients {
         assert!(client.try_run("PING").is_err());
     }
@@ -104,11 +104,11 @@ fn a_node_that_is_alone_knows_who_may_do_what() {
     // The node applies ACL changes again as soon as it can reach its peers.
     cluster.nodes[0].restart();
     cluster.nodes[1].restart();
-    eventually("a quorum is back", || match client.run("ACL SETUSER default on") {
+    eventually("a quorum is available again", || match client.run("ACL SETUSER default on") {
         Reply::Simple(_) => Ok(()),
         other => Err(other),
     });
-    eventually_equals("all follow", &Reply::Null, || cluster.nodes[1].client().run("GET k"));
+    eventually_equals("the other nodes apply the change", &Reply::Null, || cluster.nodes[1].client().run("GET k"));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_blocked_command_is_authorized_again_when_it_wakes() {
     for (index, (client, command)) in blocked.iter_mut().zip(commands).enumerate() {
         client.send_raw(format!("{command}\r\n").as_bytes()).unwrap();
         let count = || cluster.client(index).info("clients", "blocked_clients");
-        eventually_equals("it blocks", &"1".to_string(), count);
+        eventually_equals("the client blocks", &"1".to_string(), count);
     }
     assert_eq!(admin.run("ACL SETUSER app resetkeys ~other"), Reply::ok());
     admin.run("RPUSH q job");
@@ -144,7 +144,7 @@ fn a_running_script_and_a_monitor_lose_what_their_user_loses() {
     scripting.send_raw(b"EVAL \"while true do redis.call('GET', 'k') end\" 0\r\n").unwrap();
     let is_idle =
         |admin: &mut Client| admin.run("FUNCTION STATS").field("running_script") == Some(&Reply::Null);
-    eventually_equals("it runs", &false, || is_idle(&mut admin));
+    eventually_equals("the script is running", &false, || is_idle(&mut admin));
     assert_eq!(admin.run("ACL SETUSER app resetkeys -monitor"), Reply::ok());
     assert!(scripting.receive().unwrap().error().starts_with("ERR ACL failure in script"));
     assert!(monitor.rest().is_ok(), "the connection is closed");
@@ -185,7 +185,7 @@ fn a_connection_closes_when_its_user_may_not_use_its_database_or_its_channel() {
         client
     });
     blocked.send_raw(b"BLPOP q 0\r\n").unwrap();
-    eventually_equals("it blocks", &"1".to_string(), || admin.info("clients", "blocked_clients"));
+    eventually_equals("the client blocks", &"1".to_string(), || admin.info("clients", "blocked_clients"));
     assert_eq!(admin.run("ACL SETUSER app -select +select|1"), Reply::ok());
     assert!(blocked.receive().is_err());
     assert_eq!(kept.run("GET k"), Reply::Null);

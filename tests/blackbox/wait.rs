@@ -47,7 +47,7 @@ fn owners(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
     replicas.iter().map(index).collect()
 }
 
-/// A hash tag whose keys have owners that are `wanted`.
+/// A hash tag whose replicas satisfy the predicate.
 fn tag_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
@@ -56,7 +56,7 @@ fn tag_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> String {
         .unwrap()
 }
 
-/// A connection to one of `nodes`, a key and requests, for each node and each kind of write.
+/// One test case (connection, key and requests) for each of `nodes` and each kind of write.
 fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
     let mut setup = cluster.client(0);
     // The script and the lists are on all replicas before any fault.

@@ -21,7 +21,7 @@ fn scan(client: &mut Client, options: &str) -> BTreeMap<String, usize> {
             return seen;
         }
     }
-    panic!("SCAN does not end");
+    panic!("SCAN did not terminate");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn info_tells_keys_by_database_and_how_many_reads_have_hit() {
     let keyspace = |client: &mut Client| client.run("INFO keyspace").text();
     let one = "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\n".to_string();
     for client in &mut clients {
-        eventually_equals("each node counts it", &one, || keyspace(client));
+        eventually_equals("each node counts the key", &one, || keyspace(client));
     }
     clients[0].run("SELECT 3");
     clients[0].run("SET b 1 EX 100");

@@ -115,5 +115,5 @@ fn values_of_64_mib_pass_between_nodes() {
     assert!(read == Reply::Bulk(value), "the value differs");
     assert_eq!(reader.run("SET small v"), Reply::ok());
     assert_eq!(reader.run("DEL large"), Reply::Integer(1));
-    eventually_equals("the nodes stay together", &0, || cluster.nodes[0].sees_down());
+    eventually_equals("no node is marked down", &0, || cluster.nodes[0].sees_down());
 }

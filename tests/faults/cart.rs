@@ -32,7 +32,7 @@ impl Stage for Broken<'_> {
                 for (side, others) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
                     for node in side {
                         let node = &self.cluster.nodes[*node];
-                        eventually_equals("the other side is seen down", &others.len(), || node.sees_down());
+                        eventually_equals("the other side is marked down", &others.len(), || node.sees_down());
                     }
                 }
                 self.wait_served();
@@ -40,7 +40,7 @@ impl Stage for Broken<'_> {
             Happening::Heals => {
                 self.network.heal();
                 self.cluster.wait_formed();
-                eventually_equals("hints are handed over", &0, || pending_hints(&self.cluster));
+                eventually_equals("all hints are delivered", &0, || pending_hints(&self.cluster));
             }
         }
     }
@@ -51,7 +51,7 @@ impl Broken<'_> {
     /// and unlike a real client, the example does not retry.
     fn wait_served(&self) {
         for node in &self.cluster.nodes {
-            eventually_equals("both sides serve", &PROBES, || {
+            eventually_equals("both sides serve requests", &PROBES, || {
                 let is_served = |probe: &usize| {
                     let mut client = node.client();
                     client.run(&format!("VC.GET probe:{probe}")).error().is_empty()

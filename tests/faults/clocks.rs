@@ -43,7 +43,7 @@ impl FakeClock {
             // Bypass output capture, so that the skip is visible.
             let _ = writeln!(
                 io::stderr(),
-                "\n*** SKIPPED {name}: no library that changes the clock ({problem}).\n*** It takes Linux and a C compiler.\n"
+                "\n*** SKIPPED {name}: cannot build the fake clock library ({problem}).\n*** This test requires Linux and a C compiler.\n"
             );
             return None;
         }
@@ -83,7 +83,7 @@ fn cluster(clock: &FakeClock) -> Cluster {
 
 fn wait_for(cluster: &Cluster, state: &str) {
     let mut client = cluster.client(WRONG);
-    eventually_equals("the clock is judged", &state.to_string(), || client.status("clock"));
+    eventually_equals("the node reports the expected clock state", &state.to_string(), || client.status("clock"));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_wrong_clock_is_shown_by_its_node_and_by_the_others_and_does_not_expire_keys
     let (mut wrong, mut right) = (cluster.client(WRONG), cluster.client(0));
     let warnings = wrong.status("warnings");
     assert!(warnings.contains("ahead of those of most members"), "{warnings}");
-    eventually("others see it, too", || {
+    eventually("a peer reports the wrong clock", || {
         let warnings = right.status("warnings");
         if warnings.contains("the wall clock of node") { Ok(()) } else { Err(warnings) }
     });
@@ -137,7 +137,7 @@ fn a_wrong_clock_is_shown_by_its_node_and_by_the_others_and_does_not_expire_keys
     for client in [&mut wrong, &mut right] {
         for key in ["from-right", "from-wrong"] {
             assert_eq!(client.run(&format!("GET {key}")), Reply::bulk("v"), "{key}");
-            let Reply::Integer(left) = client.run(&format!("TTL {key}")) else { panic!("TTL is a number") };
+            let Reply::Integer(left) = client.run(&format!("TTL {key}")) else { panic!("TTL did not return a number") };
             assert!((50..=60).contains(&left), "{key} has {left} s left");
         }
     }
@@ -152,14 +152,14 @@ fn a_node_alone_whose_clock_was_set_back_while_it_was_down_goes_on_where_it_was(
     clock.give_to(&mut node);
     node.start(FLAGS);
     let mut client = node.client_soon();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET k before"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k before"));
     node.kill();
     clock.set(-3_600);
     node.restart();
     let mut client = node.client_soon();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET k after"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k after"));
     assert_eq!(client.run("GET k"), Reply::bulk("after"));
-    node.wait_for_log("behind what it stamped before its start");
+    node.wait_for_log("behind the timestamps that it assigned before the restart");
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl SmallDisk {
         }
         let name = std::thread::current().name().unwrap_or_default().to_string();
         // Bypass output capture, so that the skip is visible.
-        let _ = writeln!(io::stderr(), "\n*** SKIPPED {name}: it takes root to mount a file system.\n");
+        let _ = writeln!(io::stderr(), "\n*** SKIPPED {name}: mounting a file system requires root.\n");
         None
     }
 
@@ -100,7 +100,7 @@ fn fill_up(client: &mut Client, first: usize) -> usize {
             return number;
         }
     }
-    panic!("the disk takes everything");
+    panic!("the disk never filled up");
 }
 
 /// Starts a single node with its store on a disk of `mebibytes`, and writes the key `counter`.
@@ -110,7 +110,7 @@ fn serve_on(mebibytes: u32) -> Option<(TempDir, Node, SmallDisk, Client)> {
     let disk = SmallDisk::mount(node.store_dir(), mebibytes)?;
     node.start(&FLAGS);
     let mut client = node.client_soon();
-    eventually_equals("it serves", &Reply::ok(), || client.run("SET counter 7"));
+    eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET counter 7"));
     Some((dir, node, disk, client))
 }
 
@@ -129,7 +129,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
     // Compaction starts now and frees space, which the filler files consume.
     let mut others = Vec::new();
     let mut refusals = 0;
-    eventually("it is full for good", || {
+    eventually("the disk stays full", || {
         others.push(disk.fill(20, others.len()));
         refusals = if client.run("SET counter 7") == Reply::ok() { 0 } else { refusals + 1 };
         if refusals > 100 { Ok(()) } else { Err(refusals) }
@@ -138,11 +138,11 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
         expect_refused(&mut client, line);
     }
     assert_eq!(client.run("GET counter"), Reply::bulk("7"));
-    assert_eq!(client.run("DBSIZE"), count(refused + 1), "nothing half done");
+    assert_eq!(client.run("DBSIZE"), count(refused + 1), "rejected writes have no effect");
     let warnings = client.run("GYRE STATUS").field("warnings").cloned().unwrap().array();
     assert!(warnings.into_iter().any(|warning| warning.text().contains("the disk is full")));
     let info = client.run("INFO gyre").text();
-    assert!(info.contains("health:unavailable"), "nobody else takes its writes: {info}");
+    assert!(info.contains("health:unavailable"), "no other node can accept the writes: {info}");
 
     // Fill the remaining space, down to the last byte.
     others.push(disk.fill(0, others.len()));
@@ -151,7 +151,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
     node.kill();
     node.restart();
     let mut client = node.client_soon();
-    eventually("reads go on after a start", || match client.run("GET counter") {
+    eventually("reads succeed after a restart", || match client.run("GET counter") {
         reply if reply == Reply::bulk("7") => Ok(()),
         reply => Err(reply),
     });
@@ -164,7 +164,7 @@ fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
         fs::remove_file(other).unwrap();
     }
     disk.enlarge(160);
-    eventually_equals("writes are back", &Reply::ok(), || client.run("SET other v"));
+    eventually_equals("writes succeed again", &Reply::ok(), || client.run("SET other v"));
     assert_eq!(client.run("INCR counter"), Reply::Integer(8));
     let refused = fill_up(&mut client, refused);
     expect(&mut client, 0..refused);
@@ -178,11 +178,11 @@ fn what_a_user_deletes_makes_room() {
     for number in 10..refused {
         assert_eq!(client.run(&format!("DEL {}", key(number))), Reply::Integer(1));
     }
-    eventually_equals("what was deleted makes room", &Reply::ok(), || set(&mut client, 10));
+    eventually_equals("deletions free disk space", &Reply::ok(), || set(&mut client, 10));
     expect(&mut client, 0..11);
     let refused = fill_up(&mut client, refused);
     assert_eq!(client.run("FLUSHALL"), Reply::ok());
-    eventually_equals("a flush makes room", &Reply::ok(), || set(&mut client, refused));
+    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, refused));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
 }
 
@@ -211,12 +211,12 @@ fn others_take_the_writes_of_a_node_whose_disk_is_full() {
         assert_eq!(clients[(number + 1) % 3].run("INCR counter"), count(number + 1));
     }
     for client in &mut clients {
-        eventually_equals("the full disk is known", &1, || health(client));
+        eventually_equals("the full disk is reported", &1, || health(client));
         expect(client, (0..keys).step_by(7));
         assert_eq!(client.run("DBSIZE"), count(keys + 1));
     }
     disk.enlarge(1_000);
-    eventually_equals("there is room", &0, || health(&mut clients[0]));
+    eventually_equals("the disk has free space", &0, || health(&mut clients[0]));
     // The node receives the writes that it missed, and can then serve all keys alone.
     let status = "GYRE HINTS";
     for client in &mut clients[..2] {

@@ -60,7 +60,7 @@ fn wait_done(cluster: &Cluster) -> Duration {
     // Repair marks are polled every few seconds, so the state must persist to count as done.
     let mut done_since: Option<Instant> = None;
     while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
-        assert!(started.elapsed() < TIME_MAX, "not done: {:?}", status(cluster, 0));
+        assert!(started.elapsed() < TIME_MAX, "anti-entropy has not finished: {:?}", status(cluster, 0));
         thread::sleep(Duration::from_millis(100));
         done_since = is_done(cluster).then(|| done_since.unwrap_or_else(Instant::now));
     }
@@ -79,7 +79,7 @@ fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
     let deleted = (0..DELETED).map(|n| format!("DEL {}", key((CHANGED + n) * 17 % KEYS)));
     send(&cluster, changed.chain(deleted));
     for node in [0, 1] {
-        assert_eq!(number(&cluster.client(node).run("GYRE HINTS"), "kept"), 0, "hints are off");
+        assert_eq!(number(&cluster.client(node).run("GYRE HINTS"), "stored"), 0, "hints are disabled");
     }
     let before = sums(&cluster, &[0, 1]);
     cluster.nodes[2].restart();
@@ -102,8 +102,8 @@ fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
     // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(
         io::stderr(),
-        "\nof {KEYS} keys {CHANGED} were changed and {DELETED} deleted while a node was down, without hints; equal \
-         {:.1} s after it was back (at {RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
+        "\n{CHANGED} of {KEYS} keys were updated and {DELETED} deleted while a node was down, without hints; replicas converged \
+         {:.1} s after its restart (at {RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
         took.as_secs_f64()
     );
     assert!(rows <= i64::try_from((CHANGED + DELETED) * 11 / 10 + 100).unwrap(), "{rows} rows");

@@ -16,7 +16,7 @@ const SHORT: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(15);
 /// The number of operations that each group completes between two steps of a scenario.
 const SOME: u64 = 60;
-/// Runs three nodes under load, applies `harm` to their network, and heals it after `time`.
+/// Runs three nodes under load, injects a network fault, and heals it after `time`.
 fn broken(scenario: &str, time: Duration, harm: impl FnOnce(&Network)) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(FLAGS);
@@ -33,23 +33,23 @@ fn broken(scenario: &str, time: Duration, harm: impl FnOnce(&Network)) {
 
 #[test]
 fn a_node_cut_off_costs_no_acknowledged_write() {
-    broken("one node of three cut off", LONG, |network| network.cut(&[2], &[0, 1]));
+    broken("one of three nodes isolated", LONG, |network| network.cut(&[2], &[0, 1]));
 }
 
 #[test]
 #[ignore = "long: make nightly"]
 fn a_node_cut_off_for_60_s_costs_no_acknowledged_write() {
-    broken("one node of three cut off", Duration::from_secs(60), |network| network.cut(&[2], &[0, 1]));
+    broken("one of three nodes isolated", Duration::from_secs(60), |network| network.cut(&[2], &[0, 1]));
 }
 
 #[test]
 fn a_node_that_is_heard_but_does_not_hear_costs_no_acknowledged_write() {
-    broken("one way: a node hears nobody", SHORT, |network| network.cut_one_way(&[0, 1], &[2]));
+    broken("inbound packets of one node dropped", SHORT, |network| network.cut_one_way(&[0, 1], &[2]));
 }
 
 #[test]
 fn a_node_that_hears_but_is_not_heard_costs_no_acknowledged_write() {
-    broken("one way: nobody hears a node", SHORT, |network| network.cut_one_way(&[2], &[0, 1]));
+    broken("outbound packets of one node dropped", SHORT, |network| network.cut_one_way(&[2], &[0, 1]));
 }
 
 /// Applies `condition` between all nodes until every group has completed `operations` operations.
@@ -74,5 +74,5 @@ fn five_percent_loss_slows_and_loses_nothing() {
 #[test]
 fn a_delay_of_100_ms_slows_and_loses_nothing() {
     let delay = Duration::from_millis(100);
-    impaired("100 ms more each way", Condition { delay, ..Condition::default() }, SOME);
+    impaired("100 ms added latency each way", Condition { delay, ..Condition::default() }, SOME);
 }

@@ -296,7 +296,7 @@ impl<'a> LoadClient<'a> {
     }
 
     /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
-    /// whether it succeeded. `note` is called after every attempt, and returns whether the reply is valid for
+    /// whether it succeeded. The callback runs after every attempt, and returns whether the reply is valid for
     /// the command.
     fn operate(&mut self, line: &str, mut note: impl FnMut(&mut Self, &Attempt) -> bool) -> bool {
         let began = Instant::now();
@@ -354,7 +354,7 @@ impl<'a> LoadClient<'a> {
     fn connect(&self) -> Option<Client> {
         let mut client = Client::connect_within(self.group.nodes[self.at], REPLY_TIME_MAX).ok()?;
         let reply = client.try_run(&format!("CONSISTENCY {}", self.group.level.name())).ok()?;
-        assert_eq!(reply, Reply::ok(), "the level is served");
+        assert_eq!(reply, Reply::ok(), "CONSISTENCY must succeed");
         Some(client)
     }
 }
@@ -372,7 +372,7 @@ pub(crate) fn number(reply: &Reply) -> Option<u64> {
 fn shown(attempt: &Attempt) -> String {
     match attempt {
         Attempt::Done(reply) => format!("{reply:?}"),
-        Attempt::Refused => "refused".into(),
+        Attempt::Refused => "rejected".into(),
         Attempt::TimedOut => "timed out".into(),
         Attempt::Lost { .. } => "no reply".into(),
     }

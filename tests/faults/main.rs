@@ -15,7 +15,7 @@
     clippy::unwrap_used,
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
-    reason = "what does not hold fails the test"
+    reason = "a panic fails the test"
 )]
 
 mod cart;

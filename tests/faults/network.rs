@@ -40,7 +40,7 @@ impl Network {
                 // Bypass output capture, so that the skip is visible.
                 let _ = writeln!(
                     io::stderr(),
-                    "\n*** SKIPPED {name}: network namespaces cannot be made here ({reason}).\n*** It takes Linux, \
+                    "\n*** SKIPPED {name}: cannot create network namespaces ({reason}).\n*** This test requires Linux, \
                      root (CAP_NET_ADMIN, CAP_SYS_ADMIN), /dev/net/tun and the program `ip` (iproute2).\n"
                 );
                 None
@@ -55,7 +55,7 @@ impl Network {
         // A concurrent test run most likely gets a different subnet.
         let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
         let name = |host: usize| format!("{PREFIX}{process}-{number}-{host}");
-        let device = |name: &str| tun_device(name).map_err(|error| format!("a TUN device: {error}"));
+        let device = |name: &str| tun_device(name).map_err(|error| format!("cannot create a TUN device: {error}"));
         let mut made = Made::default();
         let mut devices = Vec::new();
         for host in 0..nodes {
@@ -178,7 +178,7 @@ fn ip(arguments: &[&str]) -> Result<String, String> {
 
 fn say_if_failed(result: &Result<String, String>) {
     if let Err(error) = result {
-        eprintln!("cleaning up: {error}");
+        eprintln!("cleanup failed: {error}");
     }
 }
 

@@ -10,7 +10,7 @@ use crate::support::{Cluster, eventually_equals};
 use crate::verify::{Verdict, pending_hints, verify};
 
 const HEADER: &str = "\
-| scenario | level | clients do | acknowledged | unavailable | timeout | connection | given up | keys | behind | lost | \
+| scenario | level | commands | acknowledged | unavailable | timeout | connection | abandoned | keys | diverged | lost | \
 unavailable for, ms | slowest, ms |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
@@ -37,16 +37,16 @@ impl Report {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
             let longest = ledger.longest_attempt;
-            assert!(longest < ANSWERED_WITHIN, "{name}: an answer took {longest:?}");
+            assert!(longest < ANSWERED_WITHIN, "{name}: a reply took {longest:?}");
             let failed = ledger.failed_at.iter().filter(|at| served.contains(*at)).count();
-            assert_eq!(failed, 0, "{name}: operations failed though everybody knew");
+            assert_eq!(failed, 0, "{name}: operations failed after the fault should have been detected");
         }
     }
 
     /// Asserts that hinted handoff had updated every replica before any read repair.
     pub(crate) fn expect_nothing_behind(&self) {
         for (group, verdict) in &self.groups {
-            assert_eq!(verdict.behind, 0, "{}: replicas differed until they were read", group.group.name());
+            assert_eq!(verdict.behind, 0, "{}: replicas diverged until read repair", group.group.name());
         }
     }
 }
@@ -55,7 +55,7 @@ impl Report {
 /// every replica, and prints the result table. Asserts that no write was lost and no reply was invalid.
 pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupLedger>) -> Report {
     cluster.wait_formed();
-    eventually_equals("all hints are handed over", &0, || pending_hints(cluster));
+    eventually_equals("all hints are delivered", &0, || pending_hints(cluster));
     let counters = all_counters(&groups);
     let groups: Vec<_> = groups
         .into_iter()
@@ -72,8 +72,8 @@ pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupL
         assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
         assert!(ledger.unexpected.is_empty(), "{name}: {:#?}", ledger.unexpected);
         // Stale reads are allowed at ONE, and with sloppy quorums on both sides of a network partition.
-        assert!(ledger.stale == 0 || group.group.level != Level::Quorum, "{name}: {} stale", ledger.stale);
-        assert!(ledger.acknowledged > 0, "{name}: there was no load");
+        assert!(ledger.stale == 0 || group.group.level != Level::Quorum, "{name}: {} stale reads", ledger.stale);
+        assert!(ledger.acknowledged > 0, "{name}: no operation was acknowledged");
     }
     Report { groups }
 }
@@ -111,7 +111,7 @@ fn periods(periods: &[Duration]) -> String {
         1..=SHOWN_MAX => {
             periods.iter().map(|period| period.as_millis().to_string()).collect::<Vec<_>>().join(", ")
         }
-        count => format!("{count} times, longest {}, in all {}", longest.as_millis(), sum.as_millis()),
+        count => format!("{count} times, longest {}, total {}", longest.as_millis(), sum.as_millis()),
     }
 }
 
@@ -123,6 +123,6 @@ mod tests {
         let of = |count: u64| (1..=count).map(|n| Duration::from_millis(n * 100)).collect::<Vec<_>>();
         assert_eq!(periods(&of(0)), "-");
         assert_eq!(periods(&of(3)), "100, 200, 300");
-        assert_eq!(periods(&of(5)), "5 times, longest 500, in all 1500");
+        assert_eq!(periods(&of(5)), "5 times, longest 500, total 1500");
     }
 }

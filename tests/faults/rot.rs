@@ -18,7 +18,7 @@ fn key(number: usize) -> String {
 }
 
 fn value(number: usize) -> String {
-    // Hardly compresses, so that a block holds few rows.
+    // Nearly incompressible, so that a block holds few rows.
     (0..8u64)
         .map(|part| format!("{:016x}", (number as u64 + part).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
         .collect()
@@ -77,7 +77,7 @@ fn flipped_bits_are_mended_from_other_replicas_while_the_node_runs() {
             assert_eq!(reader.run(&format!("GET {}", key(n))), Reply::bulk(&value(n)), "{level} {n}");
         }
     }
-    cluster.nodes[2].wait_for_log("the damaged files were replaced");
+    cluster.nodes[2].wait_for_log("the corrupted files were replaced");
     eventually("every key is equal on all replicas", || {
         let marked = reader.run("GYRE REPAIR STATUS").field("marked-slots").cloned().map(Reply::integer);
         let differing = disagreeing(&mut reader, &keys).len();
@@ -95,7 +95,7 @@ fn flipped_bits_are_mended_from_other_replicas_while_the_node_runs() {
     // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(
         io::stderr(),
-        "\nthree blocks of a file of {KEYS} keys were damaged: {:.1} s from the first read to equal replicas\n",
+        "\nthree blocks of a file of {KEYS} keys were corrupted: replicas converged {:.1} s after the first read\n",
         took.as_secs_f64()
     );
 }

@@ -18,7 +18,7 @@ const FROZEN_FOR: Duration = Duration::from_secs(2);
 /// The total duration of the lock workload.
 const LOAD_FOR: Duration = Duration::from_secs(40);
 
-/// Counts how many of `tries` SETs failed to replace a value that another node had just acknowledged.
+/// Counts how many of `attempts` SETs failed to replace a value that another node had just acknowledged.
 fn lost(nodes: usize, tries: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
@@ -105,7 +105,7 @@ impl Lock {
             Ok(other) => panic!("{other:?}"),
         }
         let before = self.holder.swap(client, Ordering::SeqCst);
-        assert_eq!(before, 0, "client {client} was given the lock while {before} had it");
+        assert_eq!(before, 0, "client {client} acquired the lock while client {before} held it");
         self.times_taken.fetch_add(1, Ordering::SeqCst);
         thread::sleep(Duration::from_millis(1));
         self.holder.store(0, Ordering::SeqCst);
@@ -113,7 +113,7 @@ impl Lock {
         match connection.try_run("DEL lock") {
             Ok(Reply::Integer(1)) => Some(connection),
             Ok(Reply::Integer(gone)) => {
-                panic!("client {client} gave the lock back, and {gone} keys were deleted")
+                panic!("client {client} released the lock, but {gone} keys were deleted")
             }
             _ => {
                 self.in_doubt.fetch_add(1, Ordering::SeqCst);
@@ -164,8 +164,8 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
         lock.is_over.store(true, Ordering::SeqCst);
     });
     let (taken, in_doubt) = (lock.times_taken.into_inner(), lock.in_doubt.into_inner());
-    eprintln!("the lock was taken {taken} times; {in_doubt} commands had no answer, or an error");
-    assert!(taken > 300, "it was taken {taken} times");
+    eprintln!("the lock was acquired {taken} times; {in_doubt} commands failed or got no reply");
+    assert!(taken > 300, "the lock was acquired only {taken} times");
 }
 
 #[test]

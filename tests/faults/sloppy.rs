@@ -55,12 +55,12 @@ fn both_sides_of_a_partition_serve_and_their_hints_drain_after_it() {
         progress.wait_for(MANY);
         thread::sleep(BROKEN_FOR.saturating_sub(cut_at.elapsed()));
         served = cut_at + NOTICED_WITHIN..Instant::now();
-        assert!(pending_hints(&cluster) > 0, "fallbacks keep hints");
+        assert!(pending_hints(&cluster) > 0, "fallbacks must hold hints");
         network.heal();
         cluster.wait_formed();
         progress.wait_for(SOME);
     });
-    let report = conclude("two of five nodes cut off from three", &mut cluster, groups);
+    let report = conclude("partition into two and three nodes", &mut cluster, groups);
     report.expect_nothing_behind();
     report.expect_prompt(&served);
 }

@@ -37,12 +37,12 @@ fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
     let owners = nodes.iter().filter(|node| text(node, "state") == "active");
-    let least = owners.min_by_key(|node| text(node, "id")).expect("some node owns the ring");
+    let least = owners.min_by_key(|node| text(node, "id")).expect("the ring has an owner");
     let address = text(least, "address");
-    cluster.nodes.iter().position(|node| node.address().to_string() == address).expect("it is one of ours")
+    cluster.nodes.iter().position(|node| node.address().to_string() == address).expect("the owner is a node of this cluster")
 }
 
-/// Waits until node `index` reports that the transition has reached the step `wanted`.
+/// Waits until node `index` reports that the transition has reached the given step.
 fn wait_for_step(cluster: &Cluster, index: usize, wanted: &str) {
     eventually_within(CHANGED_WITHIN, wanted, || match ring(cluster, index) {
         (step, _) if step == wanted => Ok(()),
@@ -52,7 +52,7 @@ fn wait_for_step(cluster: &Cluster, index: usize, wanted: &str) {
 
 /// Waits until node `index` reports `owners` ring owners and no pending transition.
 fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
-    eventually_within(CHANGED_WITHIN, "the ring is as it is wanted", || match ring(cluster, index) {
+    eventually_within(CHANGED_WITHIN, "the ring has the expected owners", || match ring(cluster, index) {
         (step, count) if step == "none" && count == owners => Ok(()),
         other => Err(other),
     });
@@ -68,7 +68,7 @@ fn expect_no_failure(report: &Report) {
     for (group, _) in &report.groups {
         let failures = &group.ledger.failures;
         let failed = failures.unavailable + failures.timeout + failures.connection;
-        assert_eq!(failed, 0, "{}: operations failed though nothing was wrong", group.group.name());
+        assert_eq!(failed, 0, "{}: operations failed without any fault", group.group.name());
     }
 }
 
@@ -80,7 +80,7 @@ fn three_nodes_become_six_and_three_again_and_no_operation_fails() {
         let began = Instant::now();
         (0..3).for_each(|_| cluster.add(FLAGS));
         wait_for_owners(&cluster, 0, 6);
-        eprintln!("three nodes more after {:.0?}", began.elapsed());
+        eprintln!("three nodes joined in {:.0?}", began.elapsed());
         progress.wait_for(SOME);
         // Only one of the remaining nodes is an original member.
         let began = Instant::now();
@@ -88,9 +88,9 @@ fn three_nodes_become_six_and_three_again_and_no_operation_fails() {
             assert_eq!(cluster.client(leaving).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
         }
         wait_for_owners(&cluster, 0, 3);
-        eprintln!("three nodes less after {:.0?}", began.elapsed());
+        eprintln!("three nodes left in {:.0?}", began.elapsed());
         for mut left in cluster.nodes.drain(1..4) {
-            assert!(left.wait_end().success(), "who has left ends by itself");
+            assert!(left.wait_end().success(), "a node that has left must exit successfully");
         }
         progress.wait_for(SOME);
     });
@@ -137,7 +137,7 @@ fn a_node_that_is_gone_is_replaced_by_the_others() {
         wait_for_owners(&cluster, 0, 4);
         progress.wait_for(SOME);
     });
-    conclude("a dead node is replaced, and comes back", &mut cluster, groups).expect_all_done();
+    conclude("a dead node is replaced and rejoins", &mut cluster, groups).expect_all_done();
 }
 
 /// Two of three nodes lose their disks and restart with their old IDs. No majority retains its state, so an
@@ -189,7 +189,7 @@ fn a_node_that_was_frozen_while_the_ring_changed_answers_nothing_old() {
             reply if reply == Reply::ok() => Ok(()),
             other => Err(other),
         };
-        eventually_within(Duration::from_secs(60), "it is taken for dead, and removed", is_noticed);
+        eventually_within(Duration::from_secs(60), "the frozen node is marked down and removed", is_noticed);
         wait_for_owners(&cluster, 0, 3);
         write(&cluster, "new");
         cluster.nodes[SLEEPER].thaw();
@@ -204,12 +204,12 @@ fn a_node_that_was_frozen_while_the_ring_changed_answers_nothing_old() {
                 answered += 1;
             }
         }
-        eprintln!("{answered} answers of the one that woke up");
-        assert!(cluster.nodes[SLEEPER].wait_end().success(), "who has left ends by itself");
+        eprintln!("the thawed node sent {answered} replies");
+        assert!(cluster.nodes[SLEEPER].wait_end().success(), "a node that has left must exit successfully");
         cluster.nodes.remove(SLEEPER);
         progress.wait_for(SOME);
     });
-    conclude("SIGSTOP of a node over a whole change", &mut cluster, groups).expect_all_done();
+    conclude("SIGSTOP of a node during a whole ring transition", &mut cluster, groups).expect_all_done();
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn nothing_moves_while_a_rack_is_away() {
         away.iter().for_each(|&node| cluster.nodes[node].kill());
         cluster.wait_noticed(&away);
         thread::sleep(Duration::from_secs(25));
-        assert_eq!(ring(&cluster, 0), ("none".into(), 6), "an outage is not a death");
+        assert_eq!(ring(&cluster, 0), ("none".into(), 6), "a rack outage must not remove nodes");
         assert_eq!(cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned(), before);
         away.iter().for_each(|&node| cluster.nodes[node].restart());
         cluster.wait_formed();
         progress.wait_for(SOME);
     });
-    conclude("a rack is away", &mut cluster, groups).expect_all_done();
+    conclude("one rack down", &mut cluster, groups).expect_all_done();
 }

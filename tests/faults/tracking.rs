@@ -26,10 +26,10 @@ fn a_node_that_is_cut_off_has_its_clients_forget_their_copies() {
     assert_eq!(writer.run("SET k new"), Reply::ok());
     let changed = Instant::now();
     assert_eq!(reader.receive().unwrap(), invalidation(Reply::Null));
-    assert!(changed.elapsed() < STALENESS_MAX, "it took {:?}", changed.elapsed());
+    assert!(changed.elapsed() < STALENESS_MAX, "the invalidation took {:?}", changed.elapsed());
     network.heal();
     // Until the node has reconnected, every read is invalidated immediately.
-    eventually("copies may be kept again", || {
+    eventually("reads are cacheable again", || {
         reader.send_raw(b"GET k\r\nPING over\r\n").unwrap();
         let replies: Vec<Reply> =
             std::iter::from_fn(|| reader.receive().ok().filter(|reply| *reply != Reply::bulk("over")))

@@ -214,7 +214,7 @@ pub(crate) fn tun_device(name: &str) -> io::Result<File> {
     // The last byte stays zero.
     request.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
-    #[expect(unsafe_code, reason = "there is no other way to make a TUN device")]
+    #[expect(unsafe_code, reason = "creating a TUN device requires an ioctl")]
     // SAFETY: TUNSETIFF reads and writes one `struct ifreq`, 40 bytes, which `InterfaceRequest` is.
     unsafe {
         ioctl::ioctl(&file, ioctl::Updater::<TUNSETIFF, InterfaceRequest>::new(&mut request))?;

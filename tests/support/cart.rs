@@ -58,7 +58,7 @@ pub(crate) fn play(stage: &mut impl Stage) {
         check(&command.join(" "), reply, &step.reply, &mut contexts);
         commands += 1;
     }
-    assert!(commands > 8, "the example was found");
+    assert!(commands > 8, "the example was not found in docs/siblings.md");
 }
 
 /// Waits until the wall clock, which all local nodes share, has advanced.
@@ -80,7 +80,7 @@ struct Step {
 }
 
 fn steps() -> Vec<Step> {
-    let block = PAGE.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
+    let block = PAGE.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()).expect("the page has a text block");
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words = |text: &str| text.split_whitespace().map(|word| word.replace("\"\"", "")).collect();
@@ -110,7 +110,7 @@ fn check(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMa
         assert_eq!([text].as_slice(), expected, "{command}");
         return;
     };
-    let [context, values] = <[Reply; 2]>::try_from(reply.array()).expect("a context and values");
+    let [context, values] = <[Reply; 2]>::try_from(reply.array()).expect("the reply has a context and values");
     let values: Vec<String> = values.array().into_iter().map(Reply::text).collect();
     let as_set = |values: &[String]| values.iter().cloned().collect::<BTreeSet<String>>();
     assert_eq!(as_set(&values), as_set(&expected[1..]), "{command}");

@@ -63,7 +63,7 @@ impl Authority {
         pair
     }
 
-    /// The flags of a node that presents `pair` and trusts this CA.
+    /// The flags of a node that presents the given certificate and trusts this CA.
     pub(crate) fn flags(&self, pair: &Pair) -> Vec<String> {
         let files = [("cert", &pair.cert), ("key", &pair.key), ("ca-cert", &self.file())];
         let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), text(file)];
@@ -87,11 +87,11 @@ pub(crate) struct TlsClient {
 }
 
 impl TlsClient {
-    /// Connects to the local `port` as a client that trusts `authority` and presents `pair`.
+    /// Connects to the local `port` as a client that trusts `authority` and presents the given certificate, if any.
     pub(crate) fn connect(port: u16, authority: &Authority, pair: Option<&Pair>) -> io::Result<TlsClient> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(&authority.file()));
-        #[expect(deprecated, reason = "as the server")]
+        #[expect(deprecated, reason = "the server uses the same provider")]
         let provider = ring::default_provider();
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);

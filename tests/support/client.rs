@@ -35,7 +35,7 @@ impl Reply {
         match self {
             Reply::Simple(text) => text,
             Reply::Bulk(bytes) => String::from_utf8(bytes).unwrap(),
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a string: {other:?}"),
         }
     }
 
@@ -83,7 +83,7 @@ impl Client {
         Client::over(TcpStream::connect(address)?, REPLY_TIME_MAX)
     }
 
-    /// Connects with `time_max` as the timeout for the connection and for each reply.
+    /// Connects with a custom timeout for the connection and for each reply.
     pub(crate) fn connect_within(address: SocketAddr, time_max: Duration) -> io::Result<Client> {
         Client::over(TcpStream::connect_timeout(&address, time_max)?, time_max)
     }
@@ -199,7 +199,7 @@ impl Client {
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
         let end = bytes.split_off(length);
-        if end == b"\r\n" { Ok(bytes) } else { Err(io::Error::other("a bulk string does not end")) }
+        if end == b"\r\n" { Ok(bytes) } else { Err(io::Error::other("a bulk string lacks its CRLF terminator")) }
     }
 }
 

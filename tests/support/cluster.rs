@@ -83,7 +83,7 @@ impl Cluster {
     pub(crate) fn wait_noticed(&self, down: &[usize]) {
         for (index, node) in self.nodes.iter().enumerate() {
             if !down.contains(&index) {
-                eventually_equals("the outage is noticed", &down.len(), || node.sees_down());
+                eventually_equals("the nodes are marked down", &down.len(), || node.sees_down());
             }
         }
     }

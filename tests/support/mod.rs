@@ -1,6 +1,6 @@
 //! The harness for tests with real processes: nodes, clients and polling. Shared by `tests/blackbox` and
 //! `tests/faults`.
-#![allow(dead_code, reason = "each of the two uses what it needs")]
+#![allow(dead_code, reason = "each test binary uses only part of the harness")]
 
 pub(crate) mod cart;
 pub(crate) mod certificates;
@@ -21,8 +21,8 @@ pub(crate) use node::Node;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Polls `look` until it returns `Ok`, and returns that value. After [`PATIENCE`], panics with `what` and the
-/// last error.
+/// Polls a closure until it returns `Ok`, and returns that value. After [`PATIENCE`], panics with the
+/// description of the condition and the last error.
 pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T, E>) -> T {
     eventually_within(PATIENCE, what, look)
 }
@@ -37,13 +37,13 @@ pub(crate) fn eventually_within<T, E: Debug>(
     loop {
         match look() {
             Ok(value) => return value,
-            Err(reason) if Instant::now() > deadline => panic!("not in time: {what}: {reason:?}"),
+            Err(reason) if Instant::now() > deadline => panic!("timed out waiting until {what}: {reason:?}"),
             Err(_) => thread::sleep(LOOK_EVERY),
         }
     }
 }
 
-/// Polls `look` until it returns `expected`.
+/// Polls a closure until it returns `expected`.
 pub(crate) fn eventually_equals<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
     eventually(what, || {
         let seen = look();

@@ -58,7 +58,7 @@ impl Node {
 
     /// Starts the process with `flags`, in addition to the default test flags.
     pub(crate) fn start(&mut self, flags: &[&str]) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the node is already running");
         self.flags = flags.iter().map(ToString::to_string).collect();
         fs::create_dir_all(&self.home).unwrap();
         let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
@@ -104,14 +104,14 @@ impl Node {
 
     /// Crashes the process with SIGKILL.
     pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the node is running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     /// Deletes the node's store. The node must be stopped.
     pub(crate) fn lose_disk(&self) {
-        assert!(self.child.is_none(), "it runs");
+        assert!(self.child.is_none(), "the node must be stopped");
         fs::remove_dir_all(self.store_dir()).unwrap();
     }
 
@@ -138,7 +138,7 @@ impl Node {
 
     /// Assigns new ports for the next start.
     pub(crate) fn move_away(&mut self) {
-        assert!(self.child.is_none(), "it runs");
+        assert!(self.child.is_none(), "the node must be stopped");
         (self.port, self.peer_port) = (ports::free(), ports::free());
     }
 
@@ -158,7 +158,8 @@ impl Node {
         self.signal(Signal::STOP);
     }
 
-    /// Freezes it and waits until all of its threads have stopped. The signal is asynchronous, so a worker can still reply just after it.
+    /// Freezes the process and waits until all of its threads have stopped.
+    /// The signal is asynchronous, so a worker can still reply just after it.
     pub(crate) fn freeze_and_wait(&self) {
         self.freeze();
         let tasks = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
@@ -181,20 +182,20 @@ impl Node {
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self.child.as_ref().expect("it runs")), signal).unwrap();
+        kill_process(Pid::from_child(self.child.as_ref().expect("the node is running")), signal).unwrap();
     }
 
     /// Waits for the process to exit.
     pub(crate) fn wait_end(&mut self) -> ExitStatus {
-        let child = self.child.as_mut().expect("it runs");
-        let status = eventually("the process ends", || child.try_wait().unwrap().ok_or("it runs on"));
+        let child = self.child.as_mut().expect("the node is running");
+        let status = eventually("the process exits", || child.try_wait().unwrap().ok_or("still running"));
         self.child = None;
         status
     }
 
     /// The peak resident memory so far, in bytes.
     pub(crate) fn memory_peak(&self) -> u64 {
-        let id = self.child.as_ref().expect("it runs").id();
+        let id = self.child.as_ref().expect("the node is running").id();
         let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
         peak.unwrap().trim().parse::<u64>().unwrap() << 10
@@ -202,7 +203,7 @@ impl Node {
 
     /// The number of voluntary context switches of the thread `name` so far.
     pub(crate) fn sleeps_of(&self, name: &str) -> u64 {
-        let id = self.child.as_ref().expect("it runs").id();
+        let id = self.child.as_ref().expect("the node is running").id();
         let threads = fs::read_dir(format!("/proc/{id}/task")).unwrap();
         let of_thread = |thread: fs::DirEntry| {
             let status = fs::read_to_string(thread.path().join("status")).ok()?;
@@ -211,7 +212,7 @@ impl Node {
             };
             (field("Name:")? == name).then(|| field("voluntary_ctxt_switches:")?.parse::<u64>().ok())?
         };
-        threads.filter_map(|thread| of_thread(thread.unwrap())).next().expect("there is such a thread")
+        threads.filter_map(|thread| of_thread(thread.unwrap())).next().expect("the thread exists")
     }
 
     /// Whether the process is running.
@@ -228,7 +229,7 @@ impl Node {
         Client::try_connect(self.address()).unwrap()
     }
 
-    /// A connection as soon as the node knows the ACL users, and therefore serves clients.
+    /// Waits until the node has loaded the ACL and serves clients, and returns a connection.
     pub(crate) fn client_soon(&mut self) -> Client {
         let mut client = self.client_before_ready();
         eventually("the node serves clients", || match client.run("PING") {
@@ -238,11 +239,11 @@ impl Node {
         client
     }
 
-    /// A connection as soon as the node accepts one.
+    /// Waits until the node accepts connections, and returns one. Commands may still fail with `UNAVAILABLE`.
     pub(crate) fn client_before_ready(&mut self) -> Client {
         let address = self.address();
-        eventually(&format!("{address} answers"), || {
-            assert!(self.is_running(), "the server has ended:\n{}", self.log_tail());
+        eventually(&format!("{address} accepts connections"), || {
+            assert!(self.is_running(), "the server has exited:\n{}", self.log_tail());
             let mut client = Client::try_connect(address).map_err(|error| error.to_string())?;
             client.try_run("PING").map_err(|error| error.to_string())?;
             Ok::<_, String>(client)
@@ -286,9 +287,9 @@ impl Node {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Waits until the log contains `words`.
+    /// Waits until the log contains the given text.
     pub(crate) fn wait_for_log(&self, words: &str) {
-        eventually(&format!("the log says {words:?}"), || {
+        eventually(&format!("the log contains {words:?}"), || {
             let log = self.log();
             if log.contains(words) { Ok(()) } else { Err(log) }
         });

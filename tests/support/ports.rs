@@ -31,5 +31,5 @@ pub(crate) fn free_row(count: u16) -> u16 {
             return first;
         }
     }
-    panic!("no free row of ports");
+    panic!("no free range of ports");
 }

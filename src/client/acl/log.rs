@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::{Denied, Origin, User};
 use crate::client::table::Command;
 
-/// Equal refusals count as one if they come within so many milliseconds.
+/// Equal violations share one entry if they occur within this many milliseconds.
 const GROUPED_MS: u64 = 60_000;
 /// And if no more than so many others came between them.
 const GROUPED_AMONG: usize = 10;
@@ -56,7 +56,7 @@ fn truncated(name: &[u8]) -> Vec<u8> {
     name.get(..NAME_BYTES_MAX).unwrap_or(name).to_vec()
 }
 
-/// Equal refusals.
+/// One or more equal violations.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub id: u64,
@@ -74,7 +74,7 @@ pub struct AclLog {
 }
 
 impl AclLog {
-    /// Adds a refusal, and drops the oldest entries beyond `entries_max` (`acllog-max-len`).
+    /// Adds a violation, and drops the oldest entries beyond `entries_max` (`acllog-max-len`).
     pub fn record(&self, entries_max: usize, refusal: Refusal, now: UnixMillis) {
         let mut entries = self.entries.lock();
         let is_equal = |entry: &Entry| {

@@ -1,4 +1,5 @@
-//! Users: what each may do, who they are on this node, and whom it has refused what.
+//! Access control lists: users and their permissions, this node's copy of them, and the log of denied
+//! requests.
 //!
 //! [`User`] and [`Selector`](selector::Selector) are rules and nothing else. [`Users`] has them from a key that no client can choose, so that all
 //! nodes go by the same.

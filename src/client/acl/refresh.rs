@@ -144,7 +144,7 @@ async fn notify_workers(worker: &Rc<Worker>) {
 async fn persist(node: &Node, record: Record) {
     let store = Arc::clone(&node.store);
     if let Err(error) = blocking(move || store.meta_put_durably(META_USERS, record.encoded())).await {
-        tracing::warn!(%error, "cannot persist the ACL users: after a restart this node begins with older ones");
+        tracing::warn!(%error, "cannot persist the ACL users: after a restart this node will start with an older copy");
     }
 }
 

@@ -69,8 +69,8 @@ struct KeyPattern {
     pattern: Vec<u8>,
 }
 
-/// Why a request is refused. Of several reasons the greatest is told: who may run a command wants to hear of the key. The number is that of the
-/// argument.
+/// Why a request is denied. If selectors give different reasons, the greatest is reported, so a user that may
+/// run the command is told about the key. The number is the index of the argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     Command,
@@ -331,7 +331,7 @@ impl KeyPattern {
     }
 }
 
-/// Which arguments are channels, and whether they are patterns. Whoever stops listening needs no permission.
+/// Which arguments are channels, and whether they are patterns. Unsubscribing needs no permission.
 fn channels_of(command: &Command, arguments: usize) -> (std::ops::Range<usize>, bool) {
     match command.name {
         "publish" | "spublish" => (1..2, false),

@@ -11,7 +11,7 @@ use super::selector::{Denied, Selector, join};
 use crate::client::commands::words::{is, shown};
 use crate::client::table::Command;
 
-/// The user of whoever has not said who he is.
+/// The user of clients that have not given a user name.
 pub const DEFAULT: &[u8] = b"default";
 
 /// Identifies a user from its creation to its deletion. A user that is created again under the same name has another
@@ -31,7 +31,7 @@ impl UserId {
 pub struct User {
     pub id: UserId,
     pub name: Vec<u8>,
-    /// Whether anybody can log in as him.
+    /// Whether the user is enabled, so that clients can authenticate as it.
     pub is_on: bool,
     /// Whether any password does.
     has_no_password: bool,
@@ -73,7 +73,7 @@ impl User {
         }
     }
 
-    /// The user `default`, as long as nobody has changed him: he may do everything.
+    /// The user `default` in its initial state: enabled, without a password, and with all permissions.
     pub fn default_user() -> Arc<User> {
         static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
             let root = Selector::everything();
@@ -140,14 +140,14 @@ impl User {
         Ok(())
     }
 
-    /// The same user, who must have this password, or one of his others.
+    /// The same user with `password` added to its passwords. This clears `nopass`.
     pub fn with_password(&self, password: &[u8]) -> User {
         let mut user = self.clone();
         user.add_password(hash(password));
         user
     }
 
-    /// Whether somebody who says that he is this user gets in with `password`.
+    /// Whether a client can authenticate as this user with `password`.
     pub fn lets_in(&self, password: &[u8]) -> bool {
         let given = hash(password);
         let is_known = |present: &String| bool::from(present.as_bytes().ct_eq(given.as_bytes()));
@@ -249,7 +249,7 @@ impl User {
         let Some((id, rules)) = bytes.split_first_chunk() else { return User::new(name) };
         let mut user = User { id: UserId(u64::from_be_bytes(*id)), ..User::new(name) };
         let mut lines = rules.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
-        let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "a rule has no effect: {}", error.text());
+        let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "ignoring a stored ACL rule: {}", error.text());
         for rule in lines.next().into_iter().flatten() {
             let applied =
                 if matches!(rule, [b'+' | b'-', ..]) { user.root.restore(rule) } else { user.apply(rule) };

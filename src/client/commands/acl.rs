@@ -78,7 +78,7 @@ pub async fn load(cx: &Context) -> Answer {
     if refresh(cx.worker(), &cx.shared().users).await {
         return Ok(Reply::Ok);
     }
-    Err(CommandError::text("UNAVAILABLE too few replicas of the users have answered"))
+    Err(CommandError::text("UNAVAILABLE cannot load the ACL users: too few replicas responded"))
 }
 
 /// `ACL GETUSER name`.

@@ -1,9 +1,10 @@
 //! Reading ahead for SCAN.
 //!
-//! A page of ten keys costs about as much as one of a thousand, the more so on several nodes. So a scan reads on, and the rest is
-//! kept for the calls that go on from there. What is kept belongs to one iteration, whose cursor names it: a key that was there
-//! from the beginning of that iteration was there when it was read, which is all that SCAN promises. Whoever comes with the
-//! cursor of a rest that is gone, or that another node keeps, is told the same keys, read anew.
+//! A page of ten keys costs about as much as one of a thousand, especially on several nodes. A scan therefore
+//! reads ahead, and caches the remainder for the following calls. A remainder belongs to one iteration, whose
+//! cursor identifies it: a key that has existed since that iteration began also existed when the remainder
+//! was read, which is all that SCAN promises. If the remainder of a cursor was evicted, or is on another
+//! node, the keys are read again.
 
 use std::collections::VecDeque;
 
@@ -121,7 +122,7 @@ mod tests {
         while cursor != 0 {
             assert!(cursor < 1 << 53 && position_of(cursor) == prefix_of(&whole.keys[found.len()]));
             let (keys, next) = ahead.take(SCAN, cursor, 7).unwrap();
-            assert!(ahead.take(SCAN, cursor, 7).is_none(), "a cursor that is used again is read anew");
+            assert!(ahead.take(SCAN, cursor, 7).is_none(), "a reused cursor is not served from the cache");
             found.extend(keys);
             cursor = next;
             pages += 1;
@@ -139,7 +140,7 @@ mod tests {
         assert!(ahead.take(SCAN, position_of(cursor), 5).is_none());
         assert!(ahead.take(Scan { db: 1, ..SCAN }, cursor, 5).is_none());
         assert!(ahead.take(Scan { level: Level::strict(Consistency::All), ..SCAN }, cursor, 5).is_none());
-        assert_eq!(ahead.take(SCAN, cursor, 50).unwrap().1, 1 << 31, "behind it goes on as the page did");
+        assert_eq!(ahead.take(SCAN, cursor, 50).unwrap().1, 1 << 31, "the scan continues where the page ended");
     }
 
     #[test]

@@ -164,7 +164,7 @@ pub async fn wait(
         };
         let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
         if is_stopping || connection.has_disconnected() {
-            // Nobody would get it, nor what it has asked for behind it.
+            // The client would receive neither this reply nor those of its later requests.
             connection.session.borrow_mut().end();
             return Ok(None);
         }

@@ -34,7 +34,7 @@ pub fn get(config: &Config, args: Args<'_>) -> Reply {
 pub fn set(config: &ArcSwap<Config>, tls: &Tls, args: Args<'_>) -> Answer {
     let words: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
     let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
-    // A text that had to be mended would be another value.
+    // Replacing invalid UTF-8 would change the value.
     let is_text = pairs.iter().all(|[_, value]| matches!(value, Cow::Borrowed(_)));
     let pairs: Vec<(&str, &str)> =
         pairs.iter().map(|[name, value]| (name.as_ref(), value.as_ref())).collect();

@@ -239,7 +239,7 @@ mod tests {
     }
 
     fn greeted(reply: &Reply, field: &str) -> Reply {
-        let Reply::Map(pairs) = reply else { panic!("HELLO answers a map") };
+        let Reply::Map(pairs) = reply else { panic!("expected a map from HELLO") };
         pairs.iter().find(|(name, _)| *name == Reply::text(field)).unwrap().1.clone()
     }
 

@@ -58,7 +58,7 @@ struct Effects {
     acknowledgements: RefCell<Acknowledgements>,
 }
 
-/// The surroundings of one executing command.
+/// The context of one executing command.
 pub struct Context {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
@@ -84,8 +84,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// The surroundings of a command that the connection at `place` has sent, whose settings these are. `is_kept`: the client keeps copies
-    /// of what it reads.
+    /// The context of a command from the connection with the given index and `settings`. The flag says
+    /// whether the client caches what the command reads.
     pub fn new(
         worker: Rc<Worker>,
         connections: Rc<Connections>,
@@ -99,7 +99,7 @@ impl Context {
         Context { place, client, is_kept, is_redirected, ..alone }.of_user(Some(settings.user.id))
     }
 
-    /// The surroundings of a request that has no connection for which there are settings.
+    /// The context of a request that has no RESP connection on this worker.
     pub fn alone(worker: Rc<Worker>, connections: Rc<Connections>, db: u8, levels: Levels) -> Context {
         Context {
             worker,
@@ -158,7 +158,7 @@ impl Context {
         Context { transaction: None, is_kept: false, ..self.copy() }
     }
 
-    /// The same surroundings.
+    /// A copy of this context.
     pub fn copy(&self) -> Context {
         Context {
             worker: Rc::clone(&self.worker),
@@ -259,12 +259,12 @@ impl Context {
         self.read_at(KeyRef::new(db, key), Wanted::Record, self.levels.reading()).await
     }
 
-    /// The same without a long string: whoever compares digests needs no more.
+    /// As [`Context::read`], but may omit a long string's value. Sufficient for comparing digests.
     pub async fn read_whole(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_at(KeyRef::new(db, key), Wanted::Versions, self.levels.reading()).await
     }
 
-    /// The same for whoever wants to know whether the key is there, of what type, and until when.
+    /// As [`Context::read`], but only sufficient for the key's existence, type and expiry.
     pub async fn read_versions(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_elements(db, key, Wanted::Versions, || Some(Vec::new())).await
     }
@@ -288,7 +288,7 @@ impl Context {
         places: impl FnOnce() -> Option<Vec<Place>>,
     ) -> Result<Record, CommandError> {
         if self.is_kept {
-            // Whoever keeps a copy wants to hear of all changes.
+            // A client that caches the result must be notified of every change, so the whole record is read.
             return self.read_at(key, wanted, level).await;
         }
         let read = self.read_at(key.to(Extent::Ready), wanted, level).await;
@@ -320,7 +320,8 @@ impl Context {
         }
     }
 
-    /// What `key` holds in database `db`, for whoever looks on. `None`: it cannot be read.
+    /// The versions of `key` in database `db`, read without affecting statistics or tracking. `None` if the
+    /// read fails.
     pub async fn look(&self, db: u8, key: &[u8]) -> Option<Record> {
         let outcome = self.fetch(KeyRef::new(db, key), Wanted::Versions, self.levels.reading()).await;
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
@@ -424,7 +425,7 @@ impl Context {
     pub async fn changed(&self, key: KeyRef<'_>, version: Version) {
         match &self.transaction {
             _ if !is_of_clients(key.db) => {}
-            // Of what is not committed yet nobody is told.
+            // Invalidations are sent only after the commit.
             Some(transaction) => transaction.note_changed(key),
             None => self.tell(|copies| copies.changed(key, version)).await,
         }
@@ -462,7 +463,7 @@ impl Context {
         }
     }
 
-    /// What a scan shows of a key, if it is there. As scans do, this asks no stand-ins.
+    /// The scan entry of a key, if it exists. Like a scan, this never reads from fallback replicas.
     async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
         let (record, now) = (
@@ -491,7 +492,7 @@ impl Context {
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
-            // Whoever has asked may be gone.
+            // The requester may have disconnected.
             let _ = sender.send(worker.step(|turn| turn.core.hot_keys(turn.now.mono)));
         });
         let mut all = Vec::new();
@@ -561,7 +562,7 @@ impl Context {
         matches!(tokio::task::spawn_blocking(move || store.sync()).await, Ok(Ok(())))
     }
 
-    /// Deletes every key of `databases` by a deletion horizon.
+    /// Deletes every key of `databases` by writing a flush version.
     pub async fn flush(&self, databases: Databases) -> Result<(), CommandError> {
         let outcome = self.worker.ask(|core, shell, now, tag| {
             core.flush(shell, now, tag, databases, self.levels.writing());
@@ -584,7 +585,7 @@ pub fn unexpected(outcome: Outcome) -> CommandError {
         Outcome::Failed(failure) => CommandError::Cluster(failure),
         Outcome::Refused(error) => CommandError::Modify(error),
         other => {
-            debug_assert!(false, "the coordinator answered with another kind of outcome: {other:?}");
+            debug_assert!(false, "the coordinator returned an unexpected outcome: {other:?}");
             CommandError::Cluster(Failure::Overloaded)
         }
     }

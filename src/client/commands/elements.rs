@@ -78,7 +78,8 @@ pub async fn draft(cx: &Context, key: &[u8]) -> Result<Draft, CommandError> {
 
 /// What `record` has `now`.
 pub fn drafted(record: &Record, now: UnixMillis) -> Draft {
-    // Nothing is written here, so nobody must be told from others: this is for commands that draw.
+    // Nothing is written, so the writer id need not be unique. It only seeds the commands that pick random
+    // elements.
     modify::draft(record, now, rand::random())
 }
 

@@ -11,15 +11,15 @@ pub async fn dbsize(cx: &Context) -> Answer {
     cx.count_own(&SlotSet::all()).await
 }
 
-/// `FLUSHDB [ASYNC|SYNC]`. Both modes are one deletion horizon: the keys are gone when it answers, and compaction
-/// frees their space later.
+/// `FLUSHDB [ASYNC|SYNC]`. Both modes write one flush version: the keys are deleted before the reply, and
+/// compaction frees their space later.
 pub async fn flushdb(cx: &Context, args: &Arguments) -> Answer {
     check_mode(args)?;
     cx.flush(Databases::one(cx.db())).await?;
     Ok(Reply::Ok)
 }
 
-/// `FLUSHALL [ASYNC|SYNC]`: every database, by one deletion horizon.
+/// `FLUSHALL [ASYNC|SYNC]`: deletes every database with one flush version.
 pub async fn flushall(cx: &Context, args: &Arguments) -> Answer {
     check_mode(args)?;
     let databases = cx.node().config.load().databases;

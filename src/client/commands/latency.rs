@@ -103,7 +103,7 @@ mod tests {
             Reply::Array(vec![Reply::Array(vec![Reply::text("command"), number(3), number(1), number(40)])])
         );
         let history = |line: &str| history(&monitor(), args(line).args());
-        let Reply::Array(spikes) = history("LATENCY HISTORY command") else { panic!("an array") };
+        let Reply::Array(spikes) = history("LATENCY HISTORY command") else { panic!("expected an array") };
         assert_eq!(spikes.len(), 3);
         assert_eq!(spikes[1], Reply::Array(vec![number(2), number(40)]));
         assert_eq!(history("LATENCY HISTORY fork"), Reply::Array(Vec::new()));
@@ -125,7 +125,7 @@ mod tests {
         }
         let names = |line: &str| {
             let Reply::Map(entries) = histogram(&metrics.commands(), args(line).args()) else {
-                panic!("a map")
+                panic!("expected a map")
             };
             entries.into_iter().map(|(name, _)| name).collect::<Vec<_>>()
         };
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(names("LATENCY HISTOGRAM Get nosuch"), [Reply::text("get")]);
         assert_eq!(names("LATENCY HISTOGRAM config"), [Reply::text("config|get")]);
         let Reply::Map(entries) = histogram(&metrics.commands(), args("LATENCY HISTOGRAM get").args()) else {
-            panic!("a map")
+            panic!("expected a map")
         };
         let expected = Reply::map([
             ("calls", Reply::Integer(1)),
@@ -145,13 +145,13 @@ mod tests {
     #[test]
     fn a_graph_has_a_column_for_each_spike() {
         let Ok(Reply::Verbatim { text, .. }) = graph(&monitor(), args("LATENCY GRAPH command").args()) else {
-            panic!("a text")
+            panic!("expected text")
         };
         let text = String::from_utf8(text).unwrap();
         let rows: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(rows, [" #", " #", " #", "###"]);
         let unknown = graph(&monitor(), args("LATENCY GRAPH fork").args());
-        let Err(CommandError::Text(text)) = unknown else { panic!("an error") };
+        let Err(CommandError::Text(text)) = unknown else { panic!("expected an error") };
         assert_eq!(text, "ERR No samples available for event 'fork'");
     }
 }

@@ -91,7 +91,7 @@ pub async fn publish(cx: &Context, args: &Arguments, kind: Kind) -> Answer {
     Ok(number(clients))
 }
 
-/// The same without a task, if this node keeps count of who listens, and nothing must be waited for.
+/// `PUBLISH` without a task, if this node is a replica of the channel and there is no backpressure.
 pub fn publish_now(Request { session, command, args, turn }: Request<'_, '_>, kind: Kind) -> Option<Taken> {
     if !session.pipeline.may_begin(0, Access::Barrier) {
         return Some(Taken::Blocked);

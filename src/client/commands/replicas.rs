@@ -1,4 +1,4 @@
-//! `GYRE REPLICAS key`: what each replica holds of a key, for whoever wants to know whether they agree.
+//! `GYRE REPLICAS key`: the state of a key on each replica, and whether the replicas agree.
 
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::ReplicaState;
@@ -37,7 +37,7 @@ fn place(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str
 fn content(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] {
     let names = ["state", "version", "digest", "bytes", "expires-at-ms", "counter-cells", "siblings"];
     let values = match state {
-        ReplicaState::Silent => [Reply::text("silent"), NULL, NULL, NULL, NULL, NULL, NULL],
+        ReplicaState::Silent => [Reply::text("unresponsive"), NULL, NULL, NULL, NULL, NULL, NULL],
         ReplicaState::Holds(record) if record.is_absent() => {
             [Reply::text("absent"), NULL, NULL, NULL, NULL, NULL, NULL]
         }
@@ -107,7 +107,7 @@ mod tests {
             (holds(5, None, None), "deleted"),
             (holds(5, Some(9_999), Some(b"v")), "expired"),
             (ReplicaState::Holds(Record::ABSENT), "absent"),
-            (ReplicaState::Silent, "silent"),
+            (ReplicaState::Silent, "unresponsive"),
         ];
         for (state, word) in states {
             let shown = shown(&state);

@@ -7,7 +7,7 @@ use gyre_protocol::Reply;
 use crate::client::commands::{Answer, CommandError};
 
 const DEBUG: CommandError = CommandError::text(
-    "ERR DEBUG command not allowed. It exists to crash, block and corrupt a server in tests, and Gyre does not have it.",
+    "ERR DEBUG command not allowed. Gyre does not implement it, because it can crash, block or corrupt a server.",
 );
 
 /// `TIME`: seconds, and microseconds of the second, as bulk strings.

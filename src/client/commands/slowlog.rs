@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn an_entry_has_the_six_fields_of_redis() {
-        let Ok(Reply::Array(entries)) = got(&log(1), "SLOWLOG GET") else { panic!("an array") };
+        let Ok(Reply::Array(entries)) = got(&log(1), "SLOWLOG GET") else { panic!("expected an array") };
         assert_eq!(
             entries,
             [Reply::Array(vec![

@@ -46,7 +46,7 @@ pub async fn subcommand(cx: &Context, args: &Arguments) -> Answer {
 pub async fn xread(cx: &Context, args: &Arguments) -> Answer {
     let words: Vec<&[u8]> = args.from(1).collect();
     let reading = Reading::parse(&words, false)?;
-    // What `$` means is settled once: whoever waits looks again behind the same entries.
+    // `$` is resolved only once, so that every retry of a blocked client reads after the same entry.
     let starts = inspect(cx, &reading, |stream, _, start| Start::parse(stream, start)).await?;
     wait(cx, args, &reading, async || read_once(cx, &reading, &starts).await).await
 }

@@ -39,7 +39,7 @@ pub fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-/// `argument` as it may stand in an error text: cut, and lossy where it is no UTF-8.
+/// `argument` for use in an error message: truncated, and with invalid UTF-8 replaced.
 pub fn shown(argument: &[u8]) -> String {
     echo(argument, ECHO_BYTES_MAX)
 }

@@ -94,12 +94,12 @@ async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result
     if record.kind(cx.now()).is_some() {
         return Err(Problem::new(
             StatusCode::CONFLICT,
-            "the key is a collection: read it by the Redis protocol",
+            "the key holds a collection, which only the Redis protocol can read",
         ));
     }
     let siblings = record.siblings(cx.now());
     let mut answer = match siblings[..] {
-        [] => Problem::new(StatusCode::NOT_FOUND, "there is no such key").into_answer(),
+        [] => Problem::new(StatusCode::NOT_FOUND, "the key does not exist").into_answer(),
         [ref only] => value(&cx, request, &record, only)?,
         ref all => caller.authorize(&[b"vc.get", key]).and_then(|()| several(&cx, all))?,
     };
@@ -156,7 +156,7 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
     let (cx, asked) = caller.ask(&request, &["consistency", "mode", "db", "ttl", "px"], &[name, key])?;
     refuse_forms(&request)?;
     if request.headers().contains_key(header::CONTENT_RANGE) {
-        return Err(Problem::bad("a value is written as a whole: no Content-Range"));
+        return Err(Problem::bad("Content-Range is not supported: send the whole value"));
     }
     let condition = question::condition(request.headers())?;
     let context = context(&cx, &request, condition, asked.db, key)?;
@@ -196,13 +196,13 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
         (Some(context), _) => Modify::DeleteSiblings { context },
         (None, Condition::Always | Condition::Present) => Modify::Delete,
         (None, Condition::Unchanged(version)) => Modify::DeleteIfVersion { version },
-        (None, Condition::Absent) => return Err(Problem::bad("only what is there can be deleted")),
+        (None, Condition::Absent) => return Err(Problem::bad("DELETE does not support If-None-Match")),
     };
     match cx.modify(asked.db, key, &modify).await? {
         // What the context has not seen stays.
         _ if context.is_some() => done(None),
         ModifyReply::Integer(0) if condition == Condition::Always => {
-            Err(Problem::new(StatusCode::NOT_FOUND, "there is no such key"))
+            Err(Problem::new(StatusCode::NOT_FOUND, "the key does not exist"))
         }
         ModifyReply::Integer(0) => Err(has_changed()),
         _ => done(None),
@@ -219,7 +219,7 @@ fn context<B>(
 ) -> Result<Option<Vec<u8>>, Problem> {
     match request.headers().get(CONTEXT) {
         Some(_) if condition != Condition::Always => {
-            Err(Problem::bad("either Gyre-Context or If-Match and If-None-Match"))
+            Err(Problem::bad("Gyre-Context cannot be combined with If-Match or If-None-Match"))
         }
         Some(token) => {
             Ok(Some(context_of(cx, token.as_bytes(), KeyRef::new(db, key)).map_err(CommandError::from)?))
@@ -237,7 +237,7 @@ fn refuse_forms<B>(request: &Request<B>) -> Result<(), Problem> {
     };
     if given.is_some_and(is_form) {
         let detail =
-            "the body is the value, not a form: send another Content-Type, or none (curl -T, not -d)";
+            "forms are not accepted: send the raw value with another Content-Type, or none (curl -T, not -d)";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail));
     }
     Ok(())
@@ -247,7 +247,7 @@ fn refuse_forms<B>(request: &Request<B>) -> Result<(), Problem> {
 async fn body(cx: &Context, request: Request<Incoming>) -> Result<Bytes, Problem> {
     let bytes_max = cx.string_bytes_max();
     let too_long = || {
-        let detail = format!("a value has {bytes_max} bytes at most (proto-max-bulk-len)");
+        let detail = format!("the value exceeds {bytes_max} bytes (proto-max-bulk-len)");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
     };
     let length =
@@ -257,7 +257,7 @@ async fn body(cx: &Context, request: Request<Incoming>) -> Result<Bytes, Problem
     }
     let (mut body, mut value) = (request.into_body(), Reserved::new(cx));
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Problem::bad(format!("the body did not arrive: {error}")))?;
+        let frame = frame.map_err(|error| Problem::bad(format!("cannot read the body: {error}")))?;
         let data = frame.into_data().unwrap_or_default();
         if (value.bytes.len() + data.len()) as u64 > bytes_max {
             return Err(too_long());
@@ -301,7 +301,7 @@ fn done(version: Option<Version>) -> Result<Answer, Problem> {
 }
 
 fn has_changed() -> Problem {
-    Problem::new(StatusCode::PRECONDITION_FAILED, "the key is not as If-Match or If-None-Match demands")
+    Problem::new(StatusCode::PRECONDITION_FAILED, "the key does not satisfy If-Match or If-None-Match")
 }
 
 /// Years beyond 9999 have no such form.

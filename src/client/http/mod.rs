@@ -1,4 +1,4 @@
-//! The HTTP front: a [`page`] for people, `/kv` for keys, `/metrics` for Prometheus, `/healthz` for whoever routes or restarts.
+//! The HTTP server: the web [`page`], `/kv` for keys, `/metrics` for Prometheus, and `/healthz` for load balancers and probes.
 //!
 //! A worker serves its HTTP connections beside those of Redis clients, and by the same coordinator. What is asked for becomes a
 //! [`question`], [`keys`] does it, and what goes wrong is told as a [`problem`].
@@ -103,7 +103,7 @@ pub async fn serve(
     stream.set_read_timeout(Some(IDLE_TIME_MAX));
     stream.set_write_timeout(Some(IDLE_TIME_MAX));
     if let Err(error) = server.serve_connection(TokioIo::new(Box::pin(stream)), service).await {
-        tracing::debug!(client = %from, %error, "an HTTP connection has ended");
+        tracing::debug!(client = %from, %error, "HTTP connection failed");
     }
     shared.http.fetch_sub(1, Ordering::Relaxed);
 }
@@ -145,7 +145,7 @@ impl Front {
                 if !known.contains(&path) {
                     return Err(Problem::new(
                         StatusCode::NOT_FOUND,
-                        "try /, /kv/{key}, /healthz, /metrics or /openapi.json",
+                        "unknown path; try /, /kv/{key}, /healthz, /metrics or /openapi.json",
                     ));
                 }
                 allow(request.method(), &[Method::GET, Method::HEAD], "GET, HEAD")?;
@@ -162,8 +162,8 @@ impl Front {
         }
     }
 
-    /// Rendering takes a while, and clients need not wait for it. One at a time: anybody may ask, and the same threads wait for
-    /// the disk.
+    /// Renders on the blocking pool, so that the worker's clients are not delayed. Scrapes run one at a time, because they
+    /// need no authentication and share that pool with disk reads.
     async fn metrics(&self) -> Answer {
         let exposition = Arc::clone(&self.exposition);
         let alone = Arc::clone(&self.connections.http.rendering).lock_owned().await;
@@ -185,7 +185,7 @@ impl Front {
         if site.is_some_and(|site| site != b"same-origin" && site != b"none") {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,
-                "web pages from elsewhere may not read or write keys",
+                "cross-site requests from browsers are not allowed",
             ));
         }
         let users = &self.connections.shared.users;
@@ -213,7 +213,7 @@ impl Front {
         if config.protected_mode && is_anybody && !question::is_address(host) {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,
-                "without a password this node is asked by address or as localhost (see protected-mode)",
+                "without a password, the Host header must be an IP address or localhost (see protected-mode)",
             ));
         }
         Ok(Caller { front: self, user: user.id })

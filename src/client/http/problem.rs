@@ -30,11 +30,11 @@ impl Problem {
     pub fn unauthorized() -> Problem {
         // Bearer is taken too. But with both in one line Chromium does not ask for a password.
         let header = Some((header::WWW_AUTHENTICATE, "Basic realm=\"gyre\""));
-        Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "this needs a user and his password") }
+        Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "missing or wrong user name or password") }
     }
 
     pub fn method_not_allowed(allowed: &'static str) -> Problem {
-        let detail = format!("only {allowed} are answered here");
+        let detail = format!("this path allows only {allowed}");
         Problem {
             header: Some((header::ALLOW, allowed)),
             ..Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail)
@@ -48,7 +48,7 @@ impl Problem {
     }
 
     pub fn stopping() -> Problem {
-        Problem::unavailable("this node stops; nothing was done")
+        Problem::unavailable("this node is shutting down; the request was not executed")
     }
 
     pub fn forming(awaited: &str) -> Problem {
@@ -82,10 +82,10 @@ impl From<CommandError> for Problem {
                 match failure {
                     Failure::Timeout { .. } => Problem::new(
                         StatusCode::GATEWAY_TIMEOUT,
-                        format!("{detail}: too few replicas answered in time; a write may have been done"),
+                        format!("{detail}: too few replicas responded in time; a write may have been applied"),
                     ),
                     Failure::DiskFull { .. } => Problem::new(StatusCode::INSUFFICIENT_STORAGE, detail),
-                    _ => Problem::unavailable(format!("{detail}: nothing was done")),
+                    _ => Problem::unavailable(format!("{detail}: the request was not executed")),
                 }
             }
             CommandError::Modify(error @ (ModifyError::TooLong | ModifyError::SiblingTooLong)) => {

@@ -1,4 +1,4 @@
-//! What a request asks for: its parameters and its conditions; and who asks.
+//! Parses the query parameters, preconditions and credentials of an HTTP request.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use super::problem::Problem;
 use crate::client::acl::DEFAULT;
 use crate::client::commands::words::{is, level};
 
-/// How many keys a page may have, and has if nobody says.
+/// The maximum and the default number of keys in a page.
 const PAGE_KEYS_MAX: usize = 10_000;
 const PAGE_KEYS: usize = 1_000;
 
@@ -63,11 +63,11 @@ impl Question {
             let value = decoded(&value);
             let text = std::str::from_utf8(&value).unwrap_or_default();
             if !names.contains(&name) {
-                return Err(Problem::bad(format!("no parameter {name}: there are {}", names.join(", "))));
+                return Err(Problem::bad(format!("unknown parameter {name}; expected one of: {}", names.join(", "))));
             }
             question
                 .set(name, text, &value)
-                .ok_or_else(|| Problem::bad(format!("{name} is {}", expected(name))))?;
+                .ok_or_else(|| Problem::bad(format!("{name} must be {}", expected(name))))?;
         }
         Ok(question)
     }
@@ -99,7 +99,7 @@ impl Question {
     pub fn expiry(&self, now: UnixMillis) -> Result<Option<UnixMillis>, Problem> {
         let at = |ttl: u64| {
             let at = now.0.checked_add(ttl).filter(|&at| i64::try_from(at).is_ok());
-            at.map(UnixMillis).ok_or_else(|| Problem::bad("the value would expire beyond all time"))
+            at.map(UnixMillis).ok_or_else(|| Problem::bad("the expiry time is out of range"))
         };
         self.ttl_ms.map(at).transpose()
     }
@@ -109,12 +109,12 @@ fn expected(name: &str) -> &'static str {
     match name {
         "consistency" => "one, quorum or all",
         "mode" => "sloppy or strict",
-        "db" => "the number of a database (databases)",
-        "ttl" => "a number of seconds",
-        "px" => "a number of milliseconds",
-        "cursor" => "what the last page gave as such",
+        "db" => "a database index below the `databases` setting",
+        "ttl" => "a positive number of seconds",
+        "px" => "a positive number of milliseconds",
+        "cursor" => "the cursor from the previous page",
         "limit" => "a number from 1 to 10000",
-        _ => "not as it should be",
+        _ => "a valid value",
     }
 }
 
@@ -149,7 +149,7 @@ pub fn is_known(headers: &HeaderMap, found: Version) -> bool {
 /// What `headers` demand of a write.
 pub fn condition(headers: &HeaderMap) -> Result<Condition, Problem> {
     if headers.contains_key(header::IF_UNMODIFIED_SINCE) {
-        return Err(Problem::bad("a second is too long to tell what has changed: use If-Match"));
+        return Err(Problem::bad("If-Unmodified-Since is too coarse to detect changes: use If-Match"));
     }
     let given = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
     match (given(header::IF_MATCH), given(header::IF_NONE_MATCH)) {
@@ -157,11 +157,11 @@ pub fn condition(headers: &HeaderMap) -> Result<Condition, Problem> {
         (None, Some("*")) => Ok(Condition::Absent),
         (Some("*"), None) => Ok(Condition::Present),
         (Some(tag), None) => {
-            let unknown = || Problem::bad("If-Match takes * or one ETag, as a GET has given it");
+            let unknown = || Problem::bad("If-Match must be * or one ETag returned by GET");
             version(tag).map(Condition::Unchanged).ok_or_else(unknown)
         }
-        (None, Some(_)) => Err(Problem::bad("for a write If-None-Match takes * alone")),
-        (Some(_), Some(_)) => Err(Problem::bad("either If-Match or If-None-Match")),
+        (None, Some(_)) => Err(Problem::bad("If-None-Match must be * in a write")),
+        (Some(_), Some(_)) => Err(Problem::bad("If-Match and If-None-Match cannot be combined")),
     }
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// 2^3 buckets for each doubling, up to 2^32 microseconds: over an hour.
 const SHAPE: Config = match Config::new(3, 32) {
     Ok(shape) => shape,
-    Err(_) => panic!("the greatest value must be above the number of buckets for each doubling"),
+    Err(_) => panic!("the maximum value power must exceed the grouping power"),
 };
 
 /// Takes durations in, without a lock.
@@ -22,9 +22,9 @@ impl Recorder {
     /// Takes in how long a call took.
     #[inline]
     pub fn record(&self, micros: u64) {
-        // A bucket ends before a power of two, and whoever reads asks for "at most a power of two": hence one less.
+        // Buckets end just below a power of two, but queries use it as an inclusive bound, so subtract one.
         let value = micros.saturating_sub(1).min(u64::from(u32::MAX));
-        self.0.increment(value).expect("the histogram holds all of u32");
+        self.0.increment(value).expect("the histogram covers the range of u32");
     }
 
     /// What was recorded so far.
@@ -68,18 +68,18 @@ impl Durations {
 
     /// These and `others`.
     pub fn with(&self, others: &Durations) -> Durations {
-        Durations(self.0.wrapping_add(&others.0).expect("all histograms have one shape"))
+        Durations(self.0.wrapping_add(&others.0).expect("all histograms have the same buckets"))
     }
 
     /// What was recorded since `earlier`.
     pub fn since(&self, earlier: &Durations) -> Durations {
-        Durations(self.0.wrapping_sub(&earlier.0).expect("all histograms have one shape"))
+        Durations(self.0.wrapping_sub(&earlier.0).expect("all histograms have the same buckets"))
     }
 
     /// The microseconds that a `share` (0 to 1) of all calls did not exceed, rounded up to the end of their bucket; 0
     /// when there were no calls.
     pub fn quantile(&self, share: f64) -> u64 {
-        let bucket = self.0.quantile_bucket(share).expect("a share is from 0 to 1");
+        let bucket = self.0.quantile_bucket(share).expect("a quantile is between 0 and 1");
         bucket.map_or(0, |bucket| bucket.end() + 1)
     }
 
@@ -122,7 +122,7 @@ mod tests {
     fn quantiles_are_at_most_an_eighth_above_their_values() {
         for micros in (9_u64..1_000_000).step_by(997) {
             let shown = of(&[micros]).quantile(1.0);
-            assert!(shown >= micros && (shown - micros) * 8 <= micros, "{micros} is shown as {shown}");
+            assert!(shown >= micros && (shown - micros) * 8 <= micros, "{micros} is reported as {shown}");
         }
     }
 

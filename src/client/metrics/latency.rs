@@ -90,17 +90,17 @@ impl LatencyMonitor {
         }
         if events.is_empty() {
             return format!(
-                "No event of {threshold_ms} ms or more since the start or the last LATENCY RESET.\n"
+                "No event of {threshold_ms} ms or more since startup or the last LATENCY RESET.\n"
             );
         }
-        let mut report = format!("Events of {threshold_ms} ms or more, by kind:\n\n");
+        let mut report = format!("Events of {threshold_ms} ms or more, by type:\n\n");
         for (name, event) in events.iter() {
             let total: u64 = event.spikes.iter().map(|spike| spike.millis).sum();
             let count = event.spikes.len() as u64;
             let mean = total.checked_div(count).unwrap_or(0);
             report += &format!("{name}: {count} spikes, mean {mean} ms, worst {} ms.\n", event.worst_millis);
         }
-        report += "\nLook at SLOWLOG GET for slow commands, at the disk for slow commits, and at GYRE STATUS for slow \
+        report += "\nCheck SLOWLOG GET for slow commands, the disk for slow commits, and GYRE STATUS for slow \
                    replicas.\n";
         report
     }
@@ -128,7 +128,7 @@ mod tests {
         }
         let expected = [Spike { unix_seconds: 1, millis: 9 }, Spike { unix_seconds: 2, millis: 3 }];
         assert_eq!(monitor.history(b"command"), expected);
-        assert_eq!(monitor.latest()[0].2, 9, "the worst of all time stays");
+        assert_eq!(monitor.latest()[0].2, 9, "the all-time maximum is retained");
         assert!(monitor.history(b"fork").is_empty());
     }
 

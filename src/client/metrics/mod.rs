@@ -1,8 +1,8 @@
 //! Counters and histograms of a node.
 //!
-//! Each worker writes cells of its own, without a lock or a look-up; whoever wants to know (INFO, LATENCY, `/metrics`)
-//! adds the workers up. Counters only grow: CONFIG RESETSTAT remembers where they stood, and INFO shows the difference,
-//! while `/metrics` goes on as Prometheus expects.
+//! Each worker updates its own counters, without locks or lookups. Readers (INFO, LATENCY, `/metrics`) sum them over
+//! all workers. Counters are monotonic, as Prometheus expects: CONFIG RESETSTAT only records a baseline, which INFO
+//! subtracts and `/metrics` ignores.
 
 mod durations;
 pub mod latency;
@@ -22,7 +22,7 @@ pub use durations::Durations;
 use durations::Recorder;
 use latency::LatencyMonitor;
 
-/// How many kinds of error INFO tells apart, as in Redis; further ones are not counted.
+/// Maximum number of distinct error codes in INFO, as in Redis. Further codes are not counted.
 const ERROR_KINDS_MAX: usize = 128;
 /// A longer error code, which only a script can produce, is truncated.
 const ERROR_CODE_CHARS_MAX: usize = 32;
@@ -48,7 +48,7 @@ const SERVER_ERROR_CODES: &[&str] = &[
     "WRONGPASS",
     "WRONGTYPE",
 ];
-/// How long a rate must have been measured before it is shown anew.
+/// Minimum interval between two updates of the rates.
 const RATE_MILLIS_MIN: u64 = 1_000;
 
 /// All statistics of a node.
@@ -214,9 +214,9 @@ impl Metrics {
     /// # Panics
     /// When the worker does not exist or has taken its share before: two writers would lose counts.
     pub fn worker(&self, index: usize) -> WorkerMetrics {
-        let share = self.shares.get(index).expect("metrics were made for all workers");
+        let share = self.shares.get(index).expect("every worker has counters");
         let taken = share.taken.swap(true, Ordering::AcqRel);
-        assert!(!taken, "each worker takes its share of the metrics once");
+        assert!(!taken, "a worker may claim its counters only once");
         WorkerMetrics { share: Arc::clone(share), not_sync: PhantomData }
     }
 

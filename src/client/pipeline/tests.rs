@@ -79,7 +79,7 @@ fn messages_keep_their_order_around_a_reply_and_long_ones_are_shared() {
     pipeline.post(&short, Resp::Three, true);
     assert_eq!(pipeline.out, b"*m");
     answer(&mut pipeline, subscribe, "+");
-    assert_eq!(pipeline.out, b"*m+>m", "it follows the reply");
+    assert_eq!(pipeline.out, b"*m+>m", "the message follows the reply");
     pipeline.post(&long, Resp::Two, false);
     pipeline.post(&short, Resp::Two, false);
     assert_eq!((pipeline.out.len(), pipeline.unsent()), (6, 5 + long.len() + 2));
@@ -161,7 +161,7 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
     };
     let (first, _) = read();
     let begun = 1 + std::iter::from_fn(|| Some(read())).take_while(|(_, has_room)| *has_room).count() + 1;
-    assert_eq!(begun, REPLY_BYTES_MAX / EXPECTED_BYTES_START, "nothing is known of them yet");
+    assert_eq!(begun, REPLY_BYTES_MAX / EXPECTED_BYTES_START, "no reply size is known yet");
     answer(&mut pipeline, first, &"x".repeat(REPLY_BYTES_MAX / 2));
     pipeline.out.clear();
     for sequence in 1..u32::try_from(begun).unwrap() {

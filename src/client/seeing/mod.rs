@@ -1,6 +1,6 @@
 //! The whole cluster, seen from any node: its [`overview`], made of a [`report`] of each node; `GYRE ALL`; [`monitor`].
 //!
-//! The node that is asked asks all others, by the links that are there. Nothing is collected while nobody looks.
+//! The node that receives the request queries all others over the existing peer links. Data is collected only on demand.
 
 pub mod monitor;
 pub mod overview;
@@ -39,7 +39,7 @@ pub async fn all(cx: &Context, args: &Arguments) -> Answer {
     };
     if !matches!(name.split_once('|'), Some(("slowlog" | "latency", _) | ("client", "list") | ("acl", "log")))
     {
-        return Err(CommandError::text("ERR GYRE ALL takes SLOWLOG, LATENCY, CLIENT LIST and ACL LOG"));
+        return Err(CommandError::text("ERR GYRE ALL takes only SLOWLOG, LATENCY, CLIENT LIST or ACL LOG"));
     }
     cx.authorize(Origin::TopLevel, inner).map_err(Denial::into_error)?;
     let resp = if cx.at_once(|cx| cx.settings.resp) == Some(Resp::Three) { b"3" } else { b"2" };

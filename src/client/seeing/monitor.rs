@@ -1,7 +1,8 @@
 //! `MONITOR`: what the clients of all nodes send.
 //!
-//! A monitor fetches lines from every node, again and again. A node writes them down for whoever has fetched of late. So nobody must
-//! be told when nodes or monitors come and go. It is no channel, since everybody who may listen to `*` would read along.
+//! A monitor polls every node for new lines, and a node buffers lines for each monitor that has polled recently. No
+//! registration is therefore needed when nodes or monitors come and go. Pub/sub is not used, because any client that may
+//! subscribe to `*` could then read the commands.
 
 use std::collections::HashMap;
 use std::fmt::Display;

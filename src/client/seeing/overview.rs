@@ -110,10 +110,10 @@ impl NodeView {
         let known = here.topology.load();
         let known = (**known).as_ref();
         let state = match (report, status::health_of(here, member.id)) {
-            (None, _) if here.peers.is_up(member.id) => "silent",
+            (None, _) if here.peers.is_up(member.id) => "unresponsive",
             (None, _) => "down",
             (_, Some(health)) if health != "ok" => health,
-            _ => known.and_then(|known| known.state(member.id)).map_or("forming", MemberState::name),
+            _ => known.and_then(|known| known.state(member.id)).map_or("bootstrapping", MemberState::name),
         };
         let epoch = known.map_or(0, |known| known.plan.epoch);
         let progress = topology::progress(here, &here.control.load(), epoch, member.id);

@@ -13,11 +13,11 @@ use crate::client::commands::info::process::Process;
 use crate::client::metrics::{CommandStats, Durations, Metrics};
 use crate::client::slowlog;
 
-/// Rates are those between two looks. Whoever looks sooner is told the same again.
+/// Rates are measured between two requests. A request within this interval gets the previous rates.
 const WINDOW_MIN: Duration = Duration::from_millis(900);
-/// An earlier look says nothing of the present.
+/// An older sample is too stale to compute current rates from.
 const WINDOW_MAX: Duration = Duration::from_secs(10);
-/// Then the node measures for so long.
+/// The sampling interval if there is no recent sample.
 const WINDOW_FIRST: Duration = Duration::from_millis(200);
 /// How many hot keys and slow commands a node tells.
 const ENTRIES_MAX: usize = 32;
@@ -110,7 +110,7 @@ impl Report {
     }
 }
 
-/// Turns counters into rates, whenever somebody looks.
+/// Converts counters into rates on demand.
 #[derive(Default)]
 pub struct Meter(Mutex<Option<(Arc<Sample>, Rates)>>);
 
@@ -194,7 +194,7 @@ mod tests {
         (0..10).for_each(|_| worker.record(get, 8));
         worker.count_failed(get);
         let now = Sample { at: then.at + Duration::from_secs(2), ..Sample::of(&metrics) };
-        let [calls] = &now.since(&then).commands[..] else { panic!("one command") };
+        let [calls] = &now.since(&then).commands[..] else { panic!("expected one command") };
         assert_eq!((calls.per_second, calls.errors_per_second, calls.durations.quantile(1.0)), (5.0, 0.5, 8));
     }
 

@@ -20,7 +20,7 @@ const TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";
 type Place = (u32, u8, Vec<u8>);
 
 impl Backup {
-    /// Calls `take` with the database, name and record of each live key. Returns the number of those keys
+    /// Calls `visit` with the database, name and record of each live key. Returns the number of those keys
     /// that are in client databases.
     pub(super) fn each_key(
         &self,
@@ -92,12 +92,12 @@ impl Reader {
         for file in list(node, "files") {
             let path = path.join(file_name(file, "name")?);
             if fs::metadata(&path).map_err(at(&path))?.len() != number(file, "bytes")? {
-                return Err(at(&path)(io::Error::other("it is not as long as it was")));
+                return Err(at(&path)(io::Error::other("the file size does not match the backup's manifest")));
             }
         }
         let noted = backup.manifest.get("sums").and_then(|sums| sums.get(field(node, "id")));
         if *noted.ok_or(BackupError::Malformed { name: "sums" })? != backup.sum(node)? {
-            return Err(at(&path)(io::Error::other("a file is damaged: the sum is not what it was")));
+            return Err(at(&path)(io::Error::other("a file is corrupt: the checksum does not match the backup's manifest")));
         }
         let checkpoint =
             Checkpoint::open(&path).map_err(|error| BackupError::Store { path: path.clone(), error })?;

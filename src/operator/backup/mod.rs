@@ -42,25 +42,25 @@ pub enum BackupError {
     File { path: PathBuf, error: io::Error },
     #[error("{}: {error}", path.display())]
     Store { path: PathBuf, error: StorageError },
-    #[error("{}: there is no backup there", dir.display())]
+    #[error("{}: no backup found", dir.display())]
     NoBackup { dir: PathBuf },
-    #[error("{}: a backup goes into a directory, not to a URL", dir.display())]
+    #[error("{}: the destination must be a directory, not a URL", dir.display())]
     Url { dir: PathBuf },
-    #[error("{}: another backup is being taken there", dir.display())]
+    #[error("{}: another backup to this directory is in progress", dir.display())]
     Busy { dir: PathBuf },
-    #[error("the description of the backup has no valid `{name}`")]
+    #[error("the backup's manifest has no valid `{name}`")]
     Malformed { name: &'static str },
-    #[error("the ring has changed meanwhile: try again")]
+    #[error("the ring changed during the backup: try again")]
     RingChanged,
     #[error(
-        "acknowledged writes could be missing: too few replicas of slot {slot} are up and whole (gyre status)"
+        "acknowledged writes could be missing: too few replicas of slot {slot} are up and have complete data (see gyre status)"
     )]
     TooFewReplicas { slot: Slot },
     #[error("all nodes must be up; start or remove {down}")]
     Down { down: String },
     #[error(
-        "the backup is too old for this cluster: it may have forgotten deletions since (tombstone-grace), and what they \
-         deleted would come back. Restore into a new, empty cluster, or accept that with --revive"
+        "the backup is too old for this cluster: tombstones may have been purged since it was taken (see tombstone-grace), so deleted \
+         keys could reappear. Restore into a new, empty cluster, or accept the risk with --allow-resurrection"
     )]
     TooOld,
 }

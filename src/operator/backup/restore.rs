@@ -24,7 +24,7 @@ const ROW_BYTES: usize = 40;
 /// Interval at which the backup's age is rechecked: it may become too old during the restore.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
-/// Restores the backup `dir`, or the newest backup in `dir`. With `revives`, proceeds even if deleted keys
+/// Restores the backup `dir`, or the newest backup in `dir`. With `allow_resurrection`, proceeds even if deleted keys
 /// may be resurrected.
 pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupError> {
     let began = Instant::now();
@@ -60,11 +60,12 @@ pub fn restore(target: &Target, dir: &Path, revives: bool) -> Result<(), BackupE
     println!("{}: {} keys in {:.1} s", backup.dir.display(), HumanCount(keys), began.elapsed().as_secs_f64());
     if is_other && !is_new {
         println!(
-            "This cluster had keys, and they stay: a restore deletes nothing, nor what an older backup has brought."
+            "The cluster's existing keys were kept: a restore deletes nothing, not even keys restored from an older backup."
         );
     }
     if tally.kept > 0 {
-        println!("Some or all stay deleted: they were flushed since. A new cluster would take them.");
+        println!(
+            "Some or all keys were not restored, because they were flushed after the backup. Restore into a new cluster to recover them.");
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ fn take_locked(target: &Target, dir: &Path) -> Result<(), BackupError> {
     fs::rename(&backup.dir, &whole).map_err(at(&whole))?;
     sync(dir)?;
     println!(
-        "{}: {} keys of {} nodes, {}, of which {} are new, in {:.1} s",
+        "{}: {} keys from {} nodes, {} in total, {} downloaded, in {:.1} s",
         whole.display(),
         HumanCount(keys),
         backup.nodes().len(),
@@ -78,8 +78,8 @@ fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
     }
     let mut away_seconds = 0;
     for node in down(&status) {
-        eprintln!("gyre: {} is down: what only it holds is not in this backup", field(node, "address"));
-        away_seconds = away_seconds.max(number(node, "away-seconds").unwrap_or_default());
+        eprintln!("gyre: {} is down: writes that reached only that node are not in this backup", field(node, "address"));
+        away_seconds = away_seconds.max(number(node, "down-seconds").unwrap_or_default());
     }
     let nodes: Vec<&Json> = sources.iter().map(|source| &source.node).collect();
     let taken_at = nodes.iter().filter_map(|node| number(node, "taken-at-ms").ok()).min().unwrap_or_default();
@@ -109,7 +109,7 @@ impl Source {
     }
 
     /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, as opposed to
-    /// hard-linked from `last`.
+    /// hard-linked from `previous`.
     fn copy(
         &mut self,
         backup: &Backup,

@@ -64,7 +64,7 @@ pub struct Options {
 pub enum DevError {
     /// A required port would exceed 65535.
     #[error(
-        "{nodes} nodes from port {port} on need ports up to {port} + {nodes} + 10000, which do not exist"
+        "{nodes} nodes starting at port {port} need ports up to {port} + {nodes} + 10000, which exceeds 65535; choose a lower --port"
     )]
     NoSuchPort {
         nodes: u16,
@@ -72,7 +72,7 @@ pub enum DevError {
         port: u16,
     },
     /// A port is in use.
-    #[error("port {port}, {purpose} of node {node}, is taken: {source}; choose others with --port")]
+    #[error("port {port}, {purpose} of node {node}, is in use: {source}; choose other ports with --port")]
     PortTaken {
         port: u16,
         purpose: &'static str,
@@ -84,7 +84,7 @@ pub enum DevError {
     #[error("cannot {what}: {source}")]
     System { what: String, source: io::Error },
     /// A node exited before the cluster had bootstrapped.
-    #[error("node {node} ended before the ring had formed ({status}); the end of {log}:\n{tail}", log = .log.display())]
+    #[error("node {node} exited before the cluster had bootstrapped ({status}); last lines of {log}:\n{tail}", log = .log.display())]
     NodeEnded {
         /// The node's number, starting at 1.
         node: u16,
@@ -93,7 +93,7 @@ pub enum DevError {
         tail: String,
     },
     /// Every node has exited.
-    #[error("all nodes have ended")]
+    #[error("all nodes have exited")]
     AllEnded,
 }
 
@@ -127,7 +127,7 @@ pub fn run(options: &Options) -> Result<(), DevError> {
     let places = places(options)?;
     check_ports(&places)?;
     let tls = options.has_tls.then(|| Certificates::prepare(&options.dir)).transpose();
-    let tls = tls.map_err(system("make certificates"))?;
+    let tls = tls.map_err(system("generate certificates"))?;
     let memory =
         std::env::var_os(MEMORY_VARIABLE).unwrap_or_else(|| memory::part_of(places.len()).to_string().into());
     let mut nodes = Vec::new();
@@ -222,7 +222,7 @@ fn supervise(
             {
                 let (number, log) = (node.place.number, node.place.log());
                 say(&format!(
-                    "Node {number} (port {}) has ended: {status}. Its log: {}\n",
+                    "Node {number} (port {}) has exited: {status}. Its log: {}\n",
                     node.place.port,
                     log.display()
                 ));
@@ -257,7 +257,7 @@ fn wait_for_ring(
         }
         waiting.retain_mut(|(place, why)| match ready::check(place.port, tls, places.len()) {
             Ok(()) => {
-                say(&format!("Node {} on port {} is part of the ring\n", place.number, place.port));
+                say(&format!("Node {} on port {} has joined the ring\n", place.number, place.port));
                 false
             }
             Err(now) => {
@@ -290,13 +290,13 @@ fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     let started = Instant::now();
     while started.elapsed() < STOP_TIMEOUT && signals.pending().next().is_none() {
         if nodes.iter_mut().all(|node| node.ended().is_some()) {
-            say("Stopped. The data stays for the next run\n");
+            say("Stopped. The data is kept for the next run\n");
             return;
         }
         std::thread::sleep(LOOK_EVERY);
     }
     for node in nodes.iter_mut().filter_map(|node| node.ended().is_none().then_some(node)) {
-        say(&format!("Node {} does not stop: killed\n", node.place.number));
+        say(&format!("Node {} did not stop in time and was killed\n", node.place.number));
         node.kill();
     }
 }
@@ -309,7 +309,7 @@ fn how_to_connect(places: &[DevNode], tls: Option<&Certificates>) -> String {
     }
     let port = places.first().map_or(6379, |place| place.port);
     text += &format!("Nodes and ring:  gyre status{tls} --port {port}   gyre ring{tls} --port {port}\n");
-    text += "Ctrl-C stops all nodes; kill one to see the others go on.\n\n";
+    text += "Ctrl-C stops all nodes. Kill one to see that the others keep serving.\n\n";
     text
 }
 
@@ -371,7 +371,7 @@ mod tests {
         let port = taken.local_addr().unwrap().port();
         let place = DevNode { number: 2, port, peer_port: 0, dir: "/d".into() };
         let error = check_ports(&[place]).unwrap_err().to_string();
-        assert!(error.starts_with(&format!("port {port}, the client port of node 2, is taken")), "{error}");
+        assert!(error.starts_with(&format!("port {port}, the client port of node 2, is in use")), "{error}");
     }
 
     #[test]

@@ -18,13 +18,13 @@ pub struct ClockGauges {
 /// Adds the metrics of this node's clock.
 pub(super) fn add(out: &mut Families, clock: &ClockGauges) {
     let agreed = u64::from(clock.agreed);
-    out.gauge("gyre_clock_agreed", "1 when the node goes by its own wall clock.", agreed);
-    let help = "What the node adds to its wall clock to have the time it goes by.";
+    out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", agreed);
+    let help = "Correction that the node adds to its wall clock.";
     out.real_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
-    let help = "How far the node has stamped ahead of the time; others refuse more than max-clock-drift.";
-    out.real_gauges("gyre_clock_stamped_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
-    let help = "Messages refused because the clock of their sender was too far ahead.";
-    out.counter("gyre_clock_refusals_total", help, clock.refusals);
+    let help = "How far the node's latest timestamp is in the future; peers reject more than max-clock-drift.";
+    out.real_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
+    let help = "Messages rejected because the sender's clock was too far ahead.";
+    out.counter("gyre_clock_rejections_total", help, clock.refusals);
 }
 
 pub(super) fn add_peers(out: &mut Families, peers: &[PeerGauges]) {
@@ -35,7 +35,7 @@ pub(super) fn add_peers(out: &mut Families, peers: &[PeerGauges]) {
     };
     let help = "How far the wall clock of the peer is ahead of this node's.";
     out.real_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));
-    let help = "How far gyre_peer_clock_skew_seconds may be off: half of the round trip, and age.";
+    let help = "Error bound of gyre_peer_clock_skew_seconds, based on the round-trip time and age of the measurement.";
     out.real_gauges("gyre_peer_clock_skew_error_seconds", help, skew(|(_, error)| error.cast_signed()));
 }
 
@@ -60,10 +60,10 @@ mod tests {
         add_peers(&mut out, &[peer("a", Some((1_500_000, 250))), peer("b", None)]);
         let text = out.text();
         for line in [
-            "gyre_clock_agreed 0",
+            "gyre_clock_trusted 0",
             "gyre_clock_correction_seconds -3600",
-            "gyre_clock_stamped_ahead_seconds 0.007",
-            "gyre_clock_refusals_total 2",
+            "gyre_clock_hlc_ahead_seconds 0.007",
+            "gyre_clock_rejections_total 2",
             "gyre_peer_clock_skew_seconds{peer=\"a\"} 1.5",
             "gyre_peer_clock_skew_error_seconds{peer=\"a\"} 0.00025",
         ] {

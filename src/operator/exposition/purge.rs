@@ -4,16 +4,16 @@ use gyre_cluster::purge::PurgeStatus;
 
 use super::Families;
 
-/// Adds the metric families. `horizon_seconds` is the age of the lowest GC watermark among this node's slots.
+/// Adds the metric families. `watermark_age_seconds` is the age of the lowest GC watermark among this node's slots.
 pub(super) fn add(out: &mut Families, status: &PurgeStatus, horizon_seconds: Option<u64>) {
     let (keys, rows) = (status.keys, status.rows);
-    out.counter("gyre_purge_looked_at_total", "Keys that purging has looked at.", status.looked_at);
-    out.counter("gyre_purge_keys_total", "Deleted or expired keys of which every row was removed.", keys);
-    out.counter("gyre_purge_rows_total", "Rows removed, those that others void included.", rows);
+    out.counter("gyre_tombstone_gc_scanned_keys_total", "Keys scanned by tombstone GC.", status.looked_at);
+    out.counter("gyre_tombstone_gc_purged_keys_total", "Deleted or expired keys that tombstone GC has removed.", keys);
+    out.counter("gyre_tombstone_gc_purged_rows_total", "Rows removed by tombstone GC, including superseded rows.", rows);
     let waiting = status.slots_waiting as u64;
-    out.gauge("gyre_purge_slots_waiting", "Slots whose dead rows are still to be removed.", waiting);
-    let help = "Nodes that hold purging up: they are down, or keep something old for others.";
-    out.gauge("gyre_purge_held_up_by_nodes", help, status.held_up_by().len() as u64);
-    let help = "How old the least of the clocks is up to which replicas have agreed that deletions are over.";
-    out.gauges("gyre_purge_horizon_age_seconds", help, horizon_seconds.map(|seconds| (&[][..], seconds)));
+    out.gauge("gyre_tombstone_gc_pending_slots", "Slots waiting for tombstone GC.", waiting);
+    let help = "Nodes that block tombstone GC because they are down or hold old undelivered data for other nodes.";
+    out.gauge("gyre_tombstone_gc_blocking_nodes", help, status.held_up_by().len() as u64);
+    let help = "Age of the lowest GC watermark among this node's slots.";
+    out.gauges("gyre_tombstone_gc_watermark_age_seconds", help, horizon_seconds.map(|seconds| (&[][..], seconds)));
 }

@@ -10,28 +10,28 @@ pub(super) fn add(out: &mut Families, status: &RepairStatus, oldest_seconds: Opt
     let totals = &status.totals;
     let ends =
         [(&[("outcome", "completed")][..], totals.completed), (&[("outcome", "failed")][..], totals.failed)];
-    out.counters("gyre_repair_exchanges_total", "Exchanges that this node drove, by how they ended.", ends);
+    out.counters("gyre_repair_sessions_total", "Anti-entropy sessions initiated by this node, by outcome.", ends);
     let rows =
         [(&[("direction", "out")][..], totals.rows_sent), (&[("direction", "in")][..], totals.rows_received)];
-    out.counters("gyre_repair_rows_total", "Rows sent to peers and sent by them.", rows);
+    out.counters("gyre_repair_rows_total", "Rows sent and received by anti-entropy.", rows);
     let bytes = [
         (&[("direction", "out")][..], totals.bytes_sent),
         (&[("direction", "in")][..], totals.bytes_received),
     ];
-    out.counters("gyre_repair_bytes_total", "Bytes of all messages of repair.", bytes);
+    out.counters("gyre_repair_bytes_total", "Bytes of anti-entropy messages.", bytes);
     let ranges = totals.ranges_compared;
-    out.counter("gyre_repair_ranges_total", "Ranges whose sums were compared.", ranges);
-    out.counter("gyre_repair_keys_total", "Keys that were compared one by one.", totals.keys_compared);
-    out.counter("gyre_repair_served_total", "Steps done for exchanges that peers drive.", totals.served);
-    let help = "Marked slots of others whose rows this node has handed over.";
-    out.counter("gyre_repair_slots_handed_over_total", help, totals.strays);
+    out.counter("gyre_repair_compared_ranges_total", "Ranges whose Merkle digests were compared.", ranges);
+    out.counter("gyre_repair_compared_keys_total", "Keys that were compared individually.", totals.keys_compared);
+    out.counter("gyre_repair_served_requests_total", "Requests served for anti-entropy sessions initiated by peers.", totals.served);
+    let help = "Slots whose orphaned rows this node has handed off to their replicas.";
+    out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.strays);
     let running = |state: &PairState| matches!(state, PairState::Running { .. });
     let running = status.pairs.iter().filter(|pair| running(&pair.state)).count();
-    out.gauge("gyre_repair_running", "Exchanges that this node drives now.", running as u64);
-    out.gauge("gyre_repair_marked_slots", "Slots marked since a hint was dropped.", status.marked as u64);
-    let help = "How long ago the slot was compared that was not for longest; the oldest unverified range.";
+    out.gauge("gyre_repair_sessions_running", "Running anti-entropy sessions initiated by this node.", running as u64);
+    out.gauge("gyre_repair_marked_slots", "Slots marked for repair because a hint was dropped.", status.marked as u64);
+    let help = "Time since the least recently repaired slot completed anti-entropy.";
     out.gauges(
-        "gyre_repair_oldest_unverified_seconds",
+        "gyre_repair_age_seconds",
         help,
         oldest_seconds.map(|seconds| (&[][..], seconds)),
     );

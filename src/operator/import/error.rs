@@ -13,7 +13,7 @@ use crate::operator::status::StatusError;
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The cluster is unreachable or rejects writes.
-    #[error("{0}. What was written stays; the command may run again")]
+    #[error("{0}. Data already written is kept, and it is safe to run the command again")]
     Cluster(#[from] StatusError),
     /// The source server is unreachable or returned an error.
     #[error("{name}: {reason}")]
@@ -21,15 +21,15 @@ pub enum ImportError {
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
     /// The directory is not an append-only file directory: it has no manifest.
-    #[error("{}: there is no file there that ends in .manifest; name a dump.rdb or an appendonlydir", directory.display())]
+    #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
     /// The manifest lists no files, or has a malformed line.
-    #[error("{}: this manifest is empty or damaged; nothing was imported", file.display())]
+    #[error("{}: the manifest is empty or corrupt; nothing was imported", file.display())]
     BadManifest { file: PathBuf },
-    #[error("{}: it has SWAPDB, which Gyre has not; import it after BGREWRITEAOF, or a dump.rdb", file.display())]
+    #[error("{}: Gyre does not support the SWAPDB in this file; run BGREWRITEAOF first, or import a dump.rdb", file.display())]
     Swaps { file: PathBuf },
     /// The source is neither a URL nor an existing file.
-    #[error("{name}: No such file or directory. A server is named redis://HOST:PORT")]
+    #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
     NoSource { name: String },
     /// The staging node failed before anything was copied from it.
     #[error(
@@ -45,13 +45,13 @@ pub enum ImportError {
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
     /// Some keys or commands failed; all others were imported.
-    #[error("{count} could not be brought over:\n  {examples}")]
+    #[error("{count} could not be imported:\n  {examples}")]
     Incomplete { count: u64, examples: String },
 }
 
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
-        let late = "it does not answer in time; with rediss://, does that port speak TLS?";
+        let late = "the server timed out; if the URL is rediss://, check that the port uses TLS";
         let reason = if error.is_timeout() { late.to_string() } else { error.to_string() };
         ImportError::Server { name: name.to_string(), reason }
     }

@@ -90,14 +90,14 @@ impl Tally {
             text += &format!(", {} commands", HumanCount(self.commands));
         }
         if self.kept > 0 {
-            text += &format!("; {} more were there already", HumanCount(self.kept));
+            text += &format!("; {} more already existed", HumanCount(self.kept));
         }
         text
     }
 }
 
 /// Imports all keys from `source`: a server URL, an RDB file, an append-only file or its directory. With
-/// `keeps`, existing keys are not replaced.
+/// `keep_existing`, existing keys are not replaced.
 pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportError> {
     let began = Instant::now();
     let is_server = source.contains("://");
@@ -147,6 +147,6 @@ mod tests {
         tally.add(tally.clone());
         assert_eq!((tally.failed, tally.examples.len()), (40, EXAMPLES_MAX));
         assert_eq!(tally.examples[0], "key0: no");
-        assert_eq!(tally.text(), "2,000 keys; 4 more were there already");
+        assert_eq!(tally.text(), "2,000 keys; 4 more already existed");
     }
 }

@@ -73,7 +73,7 @@ impl Replay {
             let words = match command {
                 Ok(words) => words,
                 Err(Error::Truncated) => {
-                    eprintln!("{}: its last command is cut off, and is left out", file.display());
+                    eprintln!("{}: the last command is truncated, and is skipped", file.display());
                     break;
                 }
                 Err(error) => return Err(ImportError::file(file, error)),
@@ -90,7 +90,7 @@ impl Replay {
             }
         }
         if transaction.is_some() {
-            eprintln!("{}: its last transaction has no EXEC, and is left out", file.display());
+            eprintln!("{}: the last transaction has no EXEC, and is skipped", file.display());
         }
         self.flush(tally)
     }
@@ -126,7 +126,7 @@ impl Replay {
                     )));
                 }
                 _ if reads_any(db, args, &tally.incomplete) => {
-                    ("it reads a key that is left out".into(), true)
+                    ("the command reads a key that is skipped".into(), true)
                 }
                 Value::ServerError(error) => (sink::text(&error), !fails_in_redis_too(&error)),
                 _ => {
@@ -136,8 +136,8 @@ impl Replay {
             };
             for (db, key) in written_keys(db, args).into_iter().filter(|_| is_wrong) {
                 why += &match key == args.arg(1) {
-                    true => format!("; this key of database {db} is left out"),
-                    false => format!("; key {} of database {db} is left out", key.escape_ascii()),
+                    true => format!("; this key of database {db} is skipped"),
+                    false => format!("; key {} of database {db} is skipped", key.escape_ascii()),
                 };
                 tally.incomplete.insert((db, key.to_vec()));
             }
@@ -150,7 +150,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keeps`, existing keys are not replaced.
+    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keep_existing`, existing keys are not replaced.
     pub(super) fn copy_to(
         mut self,
         target: &Target,

@@ -230,7 +230,7 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
     Ok(all.iter().filter_map(code).collect())
 }
 
-/// Calls `take` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
+/// Calls `visit` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
 pub(super) fn each_key(
     connection: &mut Connection,
     name: &str,

@@ -48,7 +48,7 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Opens the connections. With `keeps`, existing keys are not replaced.
+    /// Opens the connections. With `keep_existing`, existing keys are not replaced.
     pub fn open(target: &Target, keeps: bool) -> Result<Sink, ImportError> {
         // The bounded queue applies backpressure to the reader.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);

@@ -30,7 +30,7 @@ const SETTINGS: [(&str, &str); 12] = [
     ("GYRE_BIND", "127.0.0.1"),
     ("GYRE_HTTP_PORT", "0"),
     ("GYRE_REPLICATION_FACTOR", "1"),
-    ("GYRE_FORMING_SETTLE_MS", "0"),
+    ("GYRE_BOOTSTRAP_SETTLE_MS", "0"),
     ("GYRE_WORKERS", "1"),
     ("GYRE_DATABASES", "254"),
     ("GYRE_MEMORY", "256mb"),

@@ -124,17 +124,17 @@ fn bar() -> ProgressBar {
 fn text(status: &Json) -> String {
     let get = |name| field(status, name);
     let interval = match count(status, "interval-seconds") {
-        0 => "only when asked to".to_string(),
+        0 => "on request only".to_string(),
         seconds => format!("every {seconds} s"),
     };
     let mut text = format!("Node     {}, {interval}, up to {} records/s\n", get("node"), get("rate"));
     let (oldest, slot) = (get("oldest-unverified-seconds"), get("oldest-unverified-slot"));
     text += &format!(
-        "Oldest   slot {slot} was compared {oldest} s ago; {} slots are marked\n",
+        "Oldest   slot {slot} was repaired {oldest} s ago; {} slots are marked for repair\n",
         get("marked-slots")
     );
     text += &format!(
-        "So far   {} exchanges completed, {} broken off; rows {} out, {} in; bytes {} out, {} in\n",
+        "Totals   {} sessions completed, {} aborted; rows {} out, {} in; bytes {} out, {} in\n",
         get("completed"),
         get("failed"),
         get("rows-sent"),
@@ -143,21 +143,21 @@ fn text(status: &Json) -> String {
         get("bytes-received")
     );
     text += &format!(
-        "Trees    {} keys, {} bytes, {} segments to hash anew\n\n",
+        "Trees    {} keys, {} bytes, {} segments to rehash\n\n",
         get("tree-keys"),
         get("tree-bytes"),
         get("dirty-segments")
     );
     if peers(status).is_empty() {
-        return text + "Nobody else keeps what this node keeps.\n";
+        return text + "No other node replicates this node's data.\n";
     }
     let header =
-        ["ADDRESS", "STATE", "DRIVEN", "SLOTS", "DONE", "OF", "OLDEST s", "FAILURES", "TROUBLE", "NODE"];
+        ["ADDRESS", "STATE", "INITIATOR", "SLOTS", "DONE", "TOTAL", "OLDEST s", "FAILURES", "LAST ERROR", "NODE"];
     let rows = peers(status).iter().map(|peer| {
-        let driven = if peer.get("drives").and_then(Json::as_bool) == Some(true) { "here" } else { "there" };
+        let driven = if peer.get("initiator").and_then(Json::as_bool) == Some(true) { "local" } else { "peer" };
         let names = ["address", "state", "slots", "slots-done", "slots-total", "oldest-unverified-seconds"];
         let [address, state, slots, done, total, oldest] = names.map(|name| field(peer, name));
-        let [failures, trouble, id] = ["failures", "last-trouble", "id"].map(|name| field(peer, name));
+        let [failures, trouble, id] = ["failures", "last-error", "id"].map(|name| field(peer, name));
         [address, state, driven.to_string(), slots, done, total, oldest, failures, trouble, id]
     });
     text + &table(&header, rows)
@@ -187,8 +187,8 @@ mod tests {
 
     fn status(state: &str) -> Json {
         json!({"node": "00ab00ab00ab", "interval-seconds": 600, "rate": 2000, "oldest-unverified-seconds": 61,
-            "peers": [{"id": "00cd", "address": "a:1", "state": state, "drives": true, "slots": 16384,
-                "slots-done": 5, "slots-total": 10, "rows-pulled": 7, "failures": 0, "last-trouble": null}]})
+            "peers": [{"id": "00cd", "address": "a:1", "state": state, "initiator": true, "slots": 16384,
+                "slots-done": 5, "slots-total": 10, "rows-pulled": 7, "failures": 0, "last-error": null}]})
     }
 
     #[test]
@@ -197,8 +197,8 @@ mod tests {
         assert!(text.contains("every 600 s"), "{text}");
         let line: Vec<&str> =
             text.lines().find(|line| line.starts_with("a:1")).unwrap().split_whitespace().collect();
-        assert_eq!(line, ["a:1", "running", "here", "16384", "5", "10", "-", "0", "-", "00cd"]);
-        assert!(super::text(&json!({"peers": []})).contains("Nobody else"));
+        assert_eq!(line, ["a:1", "running", "local", "16384", "5", "10", "-", "0", "-", "00cd"]);
+        assert!(super::text(&json!({"peers": []})).contains("No other node"));
     }
 
     /// A fake terminal that records its output.
@@ -251,13 +251,13 @@ mod tests {
         let mut bars = Bars { all: Some(MultiProgress::with_draw_target(target)), bars: BTreeMap::default() };
         let shown = || terminal.0.lock().unwrap().clone();
         bars.show(&status("waiting"));
-        assert_eq!(shown(), "", "what waits has none");
+        assert_eq!(shown(), "", "a waiting session has no bar");
         bars.show(&status("running"));
         let text = shown();
         assert!(text.contains("5/10 slots") && text.contains("00ab00ab with a:1: 7 rows in"), "{text}");
         assert_eq!(bars.bars.len(), 1);
         bars.show(&status("idle"));
-        assert!(shown().contains("10/10 slots") && bars.bars.is_empty(), "it is full at its end");
+        assert!(shown().contains("10/10 slots") && bars.bars.is_empty(), "the bar is full when the session ends");
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub fn top(target: &Target, as_json: bool) -> Result<(), StatusError> {
     Ok(ended?)
 }
 
-/// Fetches the overview, reusing the connection `kept` until it fails.
+/// Fetches the overview, reusing the connection `cached` until it fails.
 fn ask<T: DeserializeOwned>(target: &Target, kept: &mut Option<redis::Connection>) -> Result<T, StatusError> {
     let mut connection = kept.take().map_or_else(|| target.connect(), Ok)?;
     let text = redis::cmd("GYRE").arg("OVERVIEW").query::<String>(&mut connection);

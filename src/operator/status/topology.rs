@@ -31,7 +31,7 @@ pub fn show(target: &Target, Output { as_json, waits }: Output) -> Result<(), St
     print(&json(&target.ask(&["GYRE", "TOPOLOGY"])?), as_json, text)
 }
 
-/// Sends `GYRE TOPOLOGY` with the arguments `words`. On a terminal, shows progress until the transition
+/// Sends `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows progress until the transition
 /// completes; interrupting the command does not cancel the transition.
 pub fn order(target: &Target, words: &[&str], output: Output) -> Result<(), StatusError> {
     let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(words).copied().collect();
@@ -69,7 +69,7 @@ fn text(status: &Json) -> String {
     let (epoch, factor) = (field(status, "epoch"), field(status, "replication-factor"));
     let mut text = format!("Ring     epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "step").as_str() {
-        "none" => "Change   none is under way\n".to_string(),
+        "none" => "Change   none in progress\n".to_string(),
         step => format!("Change   {step}: {} %\n", percent(status)),
     };
     text += &match field(status, "waiting").as_str() {
@@ -90,7 +90,7 @@ fn text(status: &Json) -> String {
         };
         [field(node, "address"), field(node, "state"), filled, copied, speed, left, field(node, "id")]
     });
-    text + &table(&["ADDRESS", "STATE", "FILLED", "COPIED", "SPEED", "LEFT", "NODE"], rows)
+    text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "LEFT", "NODE"], rows)
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
                     // Log each new error once, not on every attempt.
                     let text = error.to_string();
                     if text != last_error {
-                        tracing::info!(address, error = %text, "no link to a peer yet, trying on");
+                        tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
                         if let (Target::Seed(seed), Some(plane)) = (&target, worker.control_plane()) {
                             plane.take(Input::Seed { seed: *seed, news: SeedNews::Failed(text.clone()) });
                         }
@@ -98,7 +98,7 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
     }
 }
 
-/// Waits before the next attempt: for `at_most`, or until the peer connects to this node, which it does as
+/// Waits before the next attempt: for `delay_max`, or until the peer connects to this node, which it does as
 /// soon as it is back.
 async fn pause(worker: &Worker, target: &Target, at_most: Duration) {
     let greetings = || match target {

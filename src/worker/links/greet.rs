@@ -31,28 +31,27 @@ pub(super) enum GreetError {
     /// The peer is an expired member that has not yet discarded its data, so none of its data may be
     /// accepted.
     #[error(
-        "the peer was away for longer than tombstone-grace and must rejoin empty: what it holds is refused"
+        "the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected"
     )]
     Lapsed,
     /// Another process with the peer's ID is connected but unresponsive. The peer may be its successor or a
     /// duplicate.
-    #[error("another process of its id has not ended yet, as far as is known")]
+    #[error("another process with the peer's node ID may still be running")]
     Seated,
     /// Another process with the peer's ID is alive.
     #[error(
-        "a second process of a node that lives is told to end: its data directory is a copy of that node's"
+        "the peer is a second process with the ID of a live node, and must shut down: its data directory is a copy of that node's"
     )]
     Second,
     /// A link to that node already exists, so this one is redundant.
-    #[error("there is a link to node {0} already")]
+    #[error("already connected to node {0}")]
     Linked(NodeId),
     /// The cluster has seen an incarnation of this node that its data directory has no record of.
-    #[error("this node runs on an older copy of its data directory")]
+    #[error("this node is running on a stale copy of its data directory")]
     OldCopy,
     /// The peer is unauthenticated, and could bypass the ACL.
     #[error(
-        "the peer runs as another Unix user and has proven no secret: set the same \
-         cluster-secret on all nodes"
+        "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
     )]
     OtherUser,
     /// The connection failed.
@@ -77,7 +76,7 @@ pub(super) fn identity(node: &Node) -> Identity {
 }
 
 /// Performs the handshake on an outbound connection. Returns the peer and the bytes received after the
-/// handshake. Aborts if the remote node satisfies `is_needless`.
+/// handshake. Aborts if the remote node satisfies `is_redundant`.
 pub(super) async fn dialled(
     stream: &mut Stream,
     worker: &Rc<Worker>,
@@ -121,7 +120,7 @@ pub(super) async fn accepted(
     Ok((peer, rest))
 }
 
-/// Applies the handshake timeout to `greeting`.
+/// Applies the handshake timeout to `future`.
 pub(super) async fn bounded<T>(
     greeting: impl Future<Output = Result<T, GreetError>>,
 ) -> Result<T, GreetError> {

@@ -51,7 +51,7 @@ pub enum Direction {
 }
 
 /// Performs the handshake on an inbound connection, and hands the link to the partner of the remote worker.
-/// Runs on the control plane's worker, so that a slow handshake delays no client. `counted` is held until the
+/// Runs on the control plane's worker, so that a slow handshake delays no client. `handshake_guard` is held until the
 /// handshake is over.
 pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
     let worker = Rc::clone(worker);
@@ -59,7 +59,7 @@ pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
         let _counted = counted;
         let Ok(mut stream) = stream.arrive() else { return };
         if let Err(error) = link::prepare(stream.socket()) {
-            return tracing::warn!(%error, "a peer's connection is refused");
+            return tracing::warn!(%error, "cannot set the socket options of a peer connection");
         }
         match greet::accepted(&mut stream, &worker).await {
             Ok((peer, rest)) => {
@@ -75,12 +75,12 @@ pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
                 }
             }
             Err(error @ (GreetError::Second | GreetError::Handshake(HandshakeError::Twin { .. }))) => {
-                tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "a peer is refused");
+                tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
             }
             Err(error @ GreetError::OtherUser) if OTHER_USER_LINES.with_borrow_mut(Pace::may_pass) => {
-                tracing::warn!(%error, "a peer is refused");
+                tracing::warn!(%error, "rejected a peer");
             }
-            Err(error) => tracing::debug!(%error, "a connection to the peer port came to nothing"),
+            Err(error) => tracing::debug!(%error, "the handshake of an inbound peer connection failed"),
         }
     });
 }
@@ -93,7 +93,7 @@ async fn serve(worker: Rc<Worker>, stream: Moving, peer: Peer, rest: BytesMut) {
     let link = Link::to(&peer, write, &worker.node().peers);
     let id = worker.step(|turn| turn.shell.outboxes.number(Rc::clone(&link)));
     let reason = read_frames(&worker, read, rest, &peer, Direction::Theirs(id)).await;
-    tracing::debug!(peer = %peer.identity.node, reason, "a peer's link has ended");
+    tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Flush first, so that a peer rejected for clock skew still learns this node's clock.
     link.flush();
     link.close();
@@ -115,7 +115,7 @@ async fn inform(worker: &Rc<Worker>, stream: Stream, peer: &Peer, rest: BytesMut
     let from = peer.identity.node;
     tracing::warn!(
         peer = %from,
-        "a peer that was away for longer than tombstone-grace is refused: it must rejoin empty, and is told so"
+        "rejected a peer that was down for longer than tombstone-grace, and notified it that it must rejoin empty"
     );
     let (read, write) = stream.split();
     let link = Link::to(peer, write, &worker.node().peers);
@@ -159,7 +159,7 @@ pub async fn read_frames(
         }
         buffer.reserve(READ_BYTES_MIN);
         match read.read_buf(&mut buffer).await {
-            Ok(0) => return "the peer closed it".into(),
+            Ok(0) => return "the peer closed the connection".into(),
             Ok(_) => {}
             Err(error) => return error.to_string(),
         }
@@ -243,11 +243,11 @@ fn take_message(
     }
     if let Err(drift) = turn.node.clock.observe(incoming.hlc, turn.now.wall) {
         turn.node.clock_refusals.fetch_add(1, Ordering::Relaxed);
-        tracing::error!(peer = %from, %drift, "a peer's clock is too far ahead: its messages are refused");
+        tracing::error!(peer = %from, %drift, "a peer's clock is too far ahead: rejecting its messages");
         return Err(drift.to_string());
     }
     if incoming.kind != MESSAGE_FRAME {
-        tracing::debug!(kind = incoming.kind, "a frame of unknown kind is skipped");
+        tracing::debug!(kind = incoming.kind, "skipped a frame of unknown kind");
         return Ok(());
     }
     match message {
@@ -323,7 +323,7 @@ fn take_document(
     if turn.node.has_lapsed(peer.identity.node, peer.identity.incarnation) {
         Ok(())
     } else {
-        Err("it has come back empty".into())
+        Err("the peer has rejoined empty".into())
     }
 }
 

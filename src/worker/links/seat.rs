@@ -80,10 +80,9 @@ pub(super) async fn is_known(node: &Arc<Node>, incarnation: u64) -> bool {
         (node.identity.idle_before(node.started_at), node.config.load().tombstone_grace_seconds());
     if idle > Duration::from_secs(grace) {
         node.give_up(&format!(
-            "another process has been this node since its data directory was copied, {} h ago or more. The others have \
-             forgotten deletions of that time (tombstone-grace), and what was deleted would come back. Move the directory \
-             away and start this node with --node-id {}: they give it what it held. To look at the copy, start it with \
-             --new-cluster",
+            "the data directory is a stale copy, at least {} h old: another process has run as this node since it was made. Peers have \
+             purged the tombstones of that time (see tombstone-grace), so deleted keys would reappear. Move the directory away and start \
+             this node with --node-id {} to restore its data from the other replicas. To inspect the copy, start it with --new-cluster",
             idle.as_secs() / 3_600,
             node.id
         ));
@@ -91,8 +90,8 @@ pub(super) async fn is_known(node: &Arc<Node>, incarnation: u64) -> bool {
     }
     tracing::warn!(
         incarnation,
-        "another process has been this node since its data directory was copied: what it holds is compared with the other \
-         replicas before it answers for that"
+        "the data directory is a stale copy: another process has run as this node since it was made. This node serves no replica reads \
+         until anti-entropy has completed"
     );
     let going_on = Arc::clone(node);
     if let Err(error) = blocking(move || going_on.succeed(incarnation)).await {

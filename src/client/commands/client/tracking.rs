@@ -20,7 +20,7 @@ const OTHER_BCAST: CommandError = CommandError::text(
 );
 /// Every change is compared with each.
 const PREFIXES_MAX: usize = 1_024;
-const MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track 1024 prefixes at most");
+const MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
 const NOBODY: CommandError = CommandError::text("ERR The client ID you want redirect to does not exist");
 const TWO_REDIRECTS: CommandError =
     CommandError::text("ERR A client can only redirect to a single other client");

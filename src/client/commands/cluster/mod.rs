@@ -180,7 +180,7 @@ mod tests {
         let id = NodeId(2).to_string();
         assert_eq!(known(&view, id.as_bytes()).unwrap().id, NodeId(2));
         for id in [&b"abc"[..], NodeId(9).to_string().as_bytes(), b"\xff"] {
-            let Err(CommandError::Text(text)) = known(&view, id) else { panic!("unknown") };
+            let Err(CommandError::Text(text)) = known(&view, id) else { panic!("expected an error") };
             assert_eq!(text, format!("ERR Unknown node {}", String::from_utf8_lossy(id)));
         }
     }

@@ -76,9 +76,9 @@ fn shard_node(node: &Shown) -> Reply {
     Reply::map(fields.into_iter().chain(tls_port))
 }
 
-/// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it is served
-/// at ONE), one without any as `fail`; the state is `fail` when there is such a slot,
-/// or when this node does not serve yet: it `is_ready` once it has compared clocks, and knows who may do what.
+/// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it is
+/// served at ONE), one without any as `fail`. The state is `fail` if some slot has no live majority, or if
+/// this node does not serve yet: it `is_ready` once it has compared clocks and loaded the ACL users.
 pub fn info(view: &View, is_ready: bool) -> Reply {
     let health = view.health;
     let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn shards_say_who_is_online() {
         let (view, _) = view(3, &[3]);
-        let Reply::Array(shards) = shards(&view) else { panic!("an array") };
+        let Reply::Array(shards) = shards(&view) else { panic!("expected an array") };
         let health: Vec<String> = shards
             .iter()
             .map(|shard| format!("{shard:?}"))

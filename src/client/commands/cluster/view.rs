@@ -14,7 +14,7 @@ pub struct Shown {
     pub id: NodeId,
     /// The host that clients dial; never empty.
     pub host: String,
-    /// The client port, for whoever asks: one that speaks TLS is shown that.
+    /// The client port to advertise: the TLS port if the requesting client uses TLS.
     pub port: u16,
     /// The client port for TLS; 0 = none.
     pub tls_port: u16,

@@ -35,16 +35,16 @@ pub async fn backup(cx: &Context, args: &Arguments) -> Answer {
     if let Some(user) = cx.restrictions()
         && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
     {
-        return Err(CommandError::text("NOPERM a backup is for users who may read all keys"));
+        return Err(CommandError::text("NOPERM a backup requires permission to read all keys"));
     }
-    let connection = cx.connection().ok_or(CommandError::text("ERR a backup needs a connection"))?;
+    let connection = cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
     let client = connection.session.borrow().settings.id;
     let dir = cx.node().config.load().dir.join(CHECKPOINTS).join(client.to_string());
     match args.len() {
         2 => begin(cx, dir).await,
         4 => {
             let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_name(name));
-            let file = dir.join(name.ok_or(CommandError::text("ERR no file has such a name"))?);
+            let file = dir.join(name.ok_or(CommandError::text("ERR invalid checkpoint file name"))?);
             let offset = u64::try_from(integer(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
             on_disk(move || piece(&file, offset)).await
         }
@@ -59,7 +59,7 @@ pub fn is_plain_name(name: &str) -> bool {
 
 async fn begin(cx: &Context, dir: PathBuf) -> Answer {
     if cx.node().has_lapsed_itself() {
-        return Err(CommandError::text("ERR this node was away for too long: what it holds does not count"));
+        return Err(CommandError::text("ERR cannot back up an expired member: this node was down for too long"));
     }
     let (store, to, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
     let files = on_disk(move || checkpoint(&store, &to)).await?;
@@ -76,7 +76,7 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
         Ok(Reply::map([
             ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
             ("bytes", number(about.len())),
-            // Names come again once a store is made anew.
+            // File names are reused when a store is recreated, so the name alone does not identify a file.
             ("stamp", Reply::text(format!("{}@{}.{:09}", about.ino(), about.mtime(), about.mtime_nsec()))),
         ]))
     };
@@ -93,7 +93,7 @@ fn piece(path: &Path, offset: u64) -> io::Result<Reply> {
 
 async fn on_disk(work: impl FnOnce() -> io::Result<Reply> + Send + 'static) -> Answer {
     let done = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
-    done.map_err(|error| refusal(format!("ERR checkpoint: {error}")))
+    done.map_err(|error| refusal(format!("ERR cannot create or read the checkpoint: {error}")))
 }
 
 async fn remove_with_connection(cx: Context, dir: PathBuf) {
@@ -130,7 +130,7 @@ pub fn forgotten(node: &Node) -> Reply {
 pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
     // He could make himself another user.
     if cx.restrictions().is_some() {
-        return Err(CommandError::text("ERR restoring is for users who may do everything"));
+        return Err(CommandError::text("ERR restoring a backup requires a user with all permissions"));
     }
     let node = cx.node();
     let is_there = |db: &u8| !is_of_clients(*db) || usize::from(*db) < node.config.load().databases;
@@ -143,7 +143,7 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
     }
     // Nothing could overwrite such a row.
     if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
-        return Err(CommandError::text("ERR it was written in the future, by this node's clock"));
+        return Err(CommandError::text("ERR the key's timestamp is in the future according to this node's clock"));
     }
     cx.worker().room_for(rows.bytes()).await;
     match cx.record(cx.worker().ask(|core, shell, now, tag| core.restore(shell, now, tag, key, rows))).await {

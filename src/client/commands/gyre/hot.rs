@@ -12,7 +12,7 @@ use crate::client::commands::value::size_of;
 use crate::client::commands::words::number;
 use crate::client::commands::{Answer, Arguments, CommandError, Context};
 
-/// How many are shown if nobody says, and at most.
+/// The default and the maximum number of keys in the reply.
 const SHOWN: i64 = 16;
 const SHOWN_MAX: i64 = 128;
 

@@ -1,4 +1,4 @@
-//! `GYRE …`: what this node knows of its cluster ([`status`]), who holds what, and making replicas equal.
+//! `GYRE …`: this node's view of the cluster ([`status`]), key placement, and anti-entropy.
 
 pub mod backup;
 pub mod hot;
@@ -34,8 +34,8 @@ pub fn ring(node: &Node, args: Args<'_>) -> Answer {
     }
 }
 
-/// `GYRE REPAIR`: has this node compare what it keeps with all who keep the same; `ALL`: all nodes; `SLOT n`: the
-/// replicas of one slot. `GYRE REPAIR STATUS`: how that stands.
+/// `GYRE REPAIR`: starts anti-entropy between this node and its peers; with `ALL`, on all nodes; with `SLOT
+/// n`, among the replicas of one slot. `GYRE REPAIR STATUS` reports the progress.
 pub fn repair(node: &Node, args: Args<'_>) -> Answer {
     let wanted = match (args.len(), args.arg(2)) {
         (2, _) => Input::Repair,
@@ -82,7 +82,7 @@ mod tests {
         let members: Vec<RingMember> = (1..=4).map(|id| RingMember::new(NodeId(id), 150)).collect();
         let ring = Ring::build(&members, 3);
         let reply = place(b"{a}b", &ring, None, |id| id.0 != 2);
-        let Reply::Map(pairs) = reply else { panic!("a map") };
+        let Reply::Map(pairs) = reply else { panic!("expected a map") };
         assert_eq!(pairs[1].1, Reply::Integer(15495));
         let expected = ring.replicas(15495).iter().map(|id| {
             Reply::map([

@@ -7,14 +7,15 @@ use gyre_storage::Hlc;
 use crate::client::commands::words::number;
 use crate::worker::node::Node;
 
-/// How old the least purge horizon of this node's slots is; `None` while some slot has none.
+/// The age of the oldest GC watermark of this node's slots, in seconds; `None` while some slot has none.
 pub fn horizon_seconds(node: &Node) -> Option<u64> {
     let oldest = node.control.load().purge.oldest_horizon;
     let age_ms = node.now().wall.0.saturating_sub(oldest.millis());
     (oldest > Hlc::ZERO).then_some(age_ms / 1_000)
 }
 
-/// How old deletions are whose records are gone, who holds that up, and what was removed since the start.
+/// The age of the GC watermark, the nodes that block tombstone GC, the keys purged since the start, and the
+/// grace period.
 pub fn lines(node: &Node) -> [(&'static str, Reply); 4] {
     let control = node.control.load();
     let status = &control.purge;
@@ -24,8 +25,8 @@ pub fn lines(node: &Node) -> [(&'static str, Reply); 4] {
         Reply::text(member.map_or_else(|| id.to_string(), |member| member.client_addr.to_string()))
     };
     [
-        ("purge-horizon-seconds", horizon_seconds(node).map_or(Reply::Null, number)),
-        ("purge-held-up-by", Reply::Array(status.held_up_by().iter().map(name).collect())),
+        ("gc-watermark-age-seconds", horizon_seconds(node).map_or(Reply::Null, number)),
+        ("gc-blocked-by", Reply::Array(status.held_up_by().iter().map(name).collect())),
         ("purged-keys", number(status.keys)),
         ("tombstone-grace-seconds", number(node.config.load().tombstone_grace_seconds())),
     ]

@@ -34,7 +34,7 @@ pub fn reply(node: &Node) -> Reply {
         ("keys-compared", number(totals.keys_compared)),
         ("steps-served", number(totals.served)),
         ("steps-waiting", number(status.waiting as u64)),
-        ("slots-handed-over", number(totals.strays)),
+        ("orphaned-slots-handed-off", number(totals.strays)),
         ("tree-keys", number(tree.keys)),
         ("tree-bytes", number(tree.bytes)),
         ("dirty-segments", number(tree.dirty_segments)),
@@ -42,8 +42,8 @@ pub fn reply(node: &Node) -> Reply {
     ])
 }
 
-/// How long ago the slot was compared that this node has not compared for longest, with whichever peer; since the start,
-/// if it never was. `None` if nobody else keeps what this node keeps.
+/// Seconds since the least recently verified slot was compared with a peer, or since the node started if it
+/// never was. `None` if this node shares no slot with a peer.
 pub fn oldest_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMillis) -> Option<u64> {
     status
         .oldest()
@@ -69,7 +69,7 @@ fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
         ("id", Reply::text(pair.peer.to_string())),
         ("address", address),
         ("state", Reply::text(state)),
-        ("drives", Reply::Boolean(pair.drives)),
+        ("initiator", Reply::Boolean(pair.drives)),
         ("slots", number(pair.slots as u64)),
         ("slots-done", number(done as u64)),
         ("slots-total", number(total as u64)),
@@ -78,7 +78,7 @@ fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
         ("running-ms", number(for_ms)),
         ("completed", number(pair.completed)),
         ("failures", number(u64::from(pair.failures))),
-        ("last-trouble", pair.trouble.map_or(Reply::Null, |trouble| Reply::text(trouble.to_string()))),
+        ("last-error", pair.trouble.map_or(Reply::Null, |trouble| Reply::text(trouble.to_string()))),
         ("verified-seconds-ago", pair.verified_ms_ago.map_or(Reply::Null, |ms| number(ms / 1_000))),
         ("oldest-unverified-seconds", age(pair.oldest.0, now).map_or(Reply::Null, number)),
     ])

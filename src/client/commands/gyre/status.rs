@@ -40,7 +40,7 @@ pub fn status(node: &Node) -> Reply {
     pairs.extend(purge::lines(node));
     if let Some(topology) = (**topology).as_ref() {
         pairs.extend(cluster(topology));
-        pairs.push(("change", change(node).map_or(Reply::Null, Reply::text)));
+        pairs.push(("transition", change(node).map_or(Reply::Null, Reply::text)));
         let skews = &node.control.load().skews;
         let members = topology.members.values().map(|member| describe(node, &ring, member, skews));
         pairs.push(("nodes", Reply::Array(members.collect())));
@@ -59,7 +59,7 @@ fn clock(node: &Node) -> [(&'static str, Reply); 5] {
         ("clock", Reply::text(control.clock.state.name())),
         ("clock-correction-ms", Reply::Double(millis(control.clock.correction_us))),
         ("clock-votes", Reply::count(control.clock.votes)),
-        ("clock-stamped-ahead-ms", number(ahead_ms)),
+        ("clock-hlc-ahead-ms", number(ahead_ms)),
         ("warnings", Reply::Array(warnings(node).into_iter().map(Reply::text).collect())),
     ]
 }
@@ -129,11 +129,11 @@ pub fn hints(node: &Node) -> Reply {
         ("bytes", number(counts.bytes)),
         ("max-bytes", number(config.max_hint_bytes as u64)),
         ("window-seconds", number(config.hint_window_seconds)),
-        ("kept", number(counts.kept)),
+        ("stored", number(counts.kept)),
         ("replayed", number(counts.replayed)),
         ("dropped", number(counts.dropped)),
         ("expired", number(counts.expired)),
-        ("forgotten", number(counts.forgotten)),
+        ("fallback-keys-deleted", number(counts.forgotten)),
         ("targets", Reply::Array(node.store.hint_stats().iter().map(target).collect())),
     ])
 }
@@ -179,9 +179,9 @@ fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply 
         ("primary-share", Reply::Double(owned.primary_share())),
         ("replica-share", Reply::Double(owned.replica_share())),
         ("incarnation", number(member.incarnation)),
-        ("lapsed", Reply::Boolean(node.has_lapsed(member.id, member.incarnation))),
+        ("expired", Reply::Boolean(node.has_lapsed(member.id, member.incarnation))),
         (
-            "away-seconds",
+            "down-seconds",
             node.control.load().away.get(&member.id).map_or(Reply::Null, |away| number(away.as_secs())),
         ),
         ("version", Reply::text(member.build.as_str())),

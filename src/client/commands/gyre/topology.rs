@@ -28,9 +28,9 @@ pub fn topology(node: &Node, args: Args<'_>) -> Answer {
         [word, member] if is(word, "LEAVE") => leave(node, member, false),
         [word, member, dead] if is(word, "LEAVE") && is(dead, "DEAD") => leave(node, member, true),
         [word, factor] if is(word, "FACTOR") => order(node, |topology, at| {
-            let factor = parsed(factor).ok_or("the replication factor is a number from 1 to 7")?;
+            let factor = parsed(factor).ok_or("the replication factor must be from 1 to 7")?;
             let is_possible = topology.order_replication_factor(at, factor);
-            is_possible.then_some(()).ok_or_else(|| "the replication factor is a number from 1 to 7".into())
+            is_possible.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
         }),
         [word, ref members @ ..] if is(word, "RECOVER") && !members.is_empty() => recover(node, members),
         [word, member, ref parts @ ..] if is(word, "SET") && !parts.is_empty() => set(node, member, parts),
@@ -45,12 +45,12 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> Answer {
         let (id, address) = (member.id, member.client_addr.to_string());
         let is_up = id == node.id || node.peers.is_up(id);
         match (topology.state(id), is_up, is_dead) {
-            (Some(MemberState::Left), _, _) => return Err(format!("{address} has left already")),
+            (Some(MemberState::Left), _, _) => return Err(format!("{address} has already left the cluster")),
             (_, true, true) => {
-                return Err(format!("{address} is not dead: it answers. Have it leave instead"));
+                return Err(format!("{address} is not dead: it is responding. Decommission it instead"));
             }
             (_, false, false) => {
-                return Err(format!("{address} does not answer. Start it, or remove it as dead"));
+                return Err(format!("{address} is not responding. Start it, or remove it as a dead node"));
             }
             _ => {}
         }
@@ -74,7 +74,7 @@ fn recover(node: &Node, members: &[&[u8]]) -> Answer {
             let member = find(topology, name)?;
             let is_there = member.id == node.id || node.peers.is_up(member.id);
             if is_there && !topology.has_lost_disk(member.id) {
-                return Err(format!("{} is not lost: it answers", member.client_addr));
+                return Err(format!("{} is not lost: it is responding", member.client_addr));
             }
             lost.insert(member.id);
         }
@@ -82,7 +82,7 @@ fn recover(node: &Node, members: &[&[u8]]) -> Answer {
         let left = owners.keys().filter(|id| !lost.contains(id)).count();
         if 2 * left > owners.len() {
             return Err(
-                "a majority of the owners is left: remove the others one by one, and nothing is lost".into(),
+                "a majority of the owners remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
         }
         topology.recover(&lost, at).then_some(()).ok_or_else(|| "no owner would be left".into())
@@ -94,12 +94,12 @@ fn set(node: &Node, member: &[u8], parts: &[&[u8]]) -> Answer {
     order(node, |topology, at| {
         let id = find(topology, member)?.id;
         let wanted = topology.wanted();
-        let share = wanted.owners.get(&id).ok_or("that node leaves, or has left")?;
+        let share = wanted.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
         let (mut rack, mut vnodes) = (share.rack.clone(), share.vnodes);
         for pair in parts.chunks(2) {
             match *pair {
                 [word, value] if is(word, "VNODES") => {
-                    vnodes = parsed(value).ok_or("VNODES is a number from 1 to 4096")?;
+                    vnodes = parsed(value).ok_or("VNODES must be from 1 to 4096")?;
                 }
                 [word, value] if is(word, "RACK") => {
                     rack = Some(String::from_utf8_lossy(value).into_owned()).filter(|rack| !rack.is_empty());
@@ -108,14 +108,14 @@ fn set(node: &Node, member: &[u8], parts: &[&[u8]]) -> Answer {
             }
         }
         let is_possible = topology.order(id, at, Order::Own { rack, vnodes });
-        is_possible.then_some(()).ok_or_else(|| "VNODES is a number from 1 to 4096, RACK a short name".into())
+        is_possible.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096, and RACK a short name".into())
     })
 }
 
 /// Changes the document as `change` says, unless that says why not.
 fn order(node: &Node, change: impl FnOnce(&mut Topology, Version) -> Result<(), String>) -> Answer {
     if !node.clock.is_settled() {
-        return Err(CommandError::text("ERR this node does not know the time yet: try again"));
+        return Err(CommandError::text("ERR this node has not compared its clock with its peers yet: try again"));
     }
     let at = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
     let mut refusal = Some("the cluster has not formed yet".to_string());
@@ -141,8 +141,8 @@ fn find<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let mut found = topology.members.values().filter(is_named);
     match (found.next(), found.next()) {
         (Some(member), None) => Ok(member),
-        (None, _) => Err(format!("no node has the id or the address {name}")),
-        _ => Err(format!("several nodes are called {name}: give more of the id")),
+        (None, _) => Err(format!("no node has the ID or address {name}")),
+        _ => Err(format!("several nodes match {name}: use a longer ID prefix")),
     }
 }
 
@@ -177,7 +177,7 @@ pub fn progress(node: &Node, control: &Status, epoch: u64, id: NodeId) -> Progre
 fn status(node: &Node) -> Reply {
     let (topology, control) = (node.topology.load(), node.control.load());
     let Some(topology) = (**topology).as_ref() else {
-        return Reply::map([("step", Reply::text("forming")), ("nodes", Reply::Array(Vec::new()))]);
+        return Reply::map([("step", Reply::text("bootstrapping")), ("nodes", Reply::Array(Vec::new()))]);
     };
     let plan = &topology.plan;
     let step = plan.step().map_or("none", Step::name);

@@ -30,7 +30,7 @@ const COUNT_WAIT: Duration = Duration::from_millis(250);
 pub async fn info(cx: &Context, args: &Arguments) -> Answer {
     let sections = sections::chosen(&args.from(1).collect::<Vec<_>>());
     let is_counted = sections.contains(&Section::Keyspace);
-    // Clients ask before they do anything else: who cannot tell soon lists no database.
+    // Many clients send INFO on connecting, so no database is listed if the counts are not available soon.
     let counts = async { if is_counted { cx.count(&SlotSet::all()).await.ok() } else { None } };
     let counts = tokio::time::timeout(COUNT_WAIT, counts).await.ok().flatten().unwrap_or_default();
     Ok(cx.at_once(|cx| text_of(cx, &sections, &counts)).unwrap_or(Reply::Null))
@@ -137,7 +137,7 @@ fn coordination(text: &mut Text, cx: &Immediate<'_>) {
     let repairs = all.iter().map(|one| one.repairs_blocking + one.repairs_background).sum::<u64>();
     text.field("read_repairs", repairs);
     text.field("speculative_retries", all.iter().map(|one| one.speculative_retries).sum::<u64>());
-    text.field("modifies_forwarded", all.iter().map(|one| one.forwarded).sum::<u64>());
+    text.field("rmws_forwarded", all.iter().map(|one| one.forwarded).sum::<u64>());
     text.field("replica_requests_served", all.iter().map(|one| one.served).sum::<u64>());
 }
 

@@ -1,4 +1,4 @@
-//! The page at `/`. Its files are the same for everybody and tell nothing; what it shows it asks of `/overview`.
+//! The web page at `/`. Its files are static and need no authentication; it fetches its data from `/overview`.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use super::{Answer, Front, text};
 use crate::client::commands::Context;
 use crate::client::seeing::overview;
 
-/// Nothing from elsewhere, no frame around it, and no string ever becomes markup: names of keys are anybody's.
+/// Forbids external resources, framing, and turning strings into markup, because key names are untrusted input.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

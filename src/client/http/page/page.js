@@ -1,44 +1,46 @@
-// Shows /overview, once a second. What comes from there only ever becomes text, never markup.
+// Polls /overview once a second and renders it. The data is untrusted, so it is inserted only as text, never as markup.
 
-const REST_MS = 1000;
-const ANSWER_MS_MAX = 10000;
+const POLL_INTERVAL_MS = 1000;
+const FETCH_TIMEOUT_MS = 10000;
 const POINTS_MAX = 120;
 const SLOTS = 16384;
-// Of nodes. Neither red nor green, which are for states.
-const COLOURS = ["#2f6fd0", "#6fcfe8", "#b58be8", "#c9a66b", "#1c8a99", "#e89ac7", "#6b4bb8", "#8496ad"];
-const TONES = { ok: "good", active: "good", down: "bad", failed: "bad", full: "bad", unavailable: "bad", unknown: "bad" };
+// Red and green are reserved for states.
+const NODE_COLORS = ["#2f6fd0", "#6fcfe8", "#b58be8", "#c9a66b", "#1c8a99", "#e89ac7", "#6b4bb8", "#8496ad"];
+const STATE_CLASSES = {
+  ok: "good", active: "good", down: "bad", failed: "bad", full: "bad", unavailable: "bad", unknown: "bad",
+};
 
 const $ = (selector) => document.querySelector(selector);
-const tone = (state) => TONES[state] ?? "busy";
-const colour = (node, index) => (node.load ? COLOURS[index % COLOURS.length] : "var(--line)");
+const stateClass = (state) => STATE_CLASSES[state] ?? "warning";
+const nodeColor = (node, index) => (node.load ? NODE_COLORS[index % NODE_COLORS.length] : "var(--line)");
 
 function element(name, properties, ...children) {
-  const made = Object.assign(document.createElement(name), properties);
-  made.append(...children);
-  return made;
+  const created = Object.assign(document.createElement(name), properties);
+  created.append(...children);
+  return created;
 }
 
-/** Makes a function that shows a number in the largest unit that fits. */
-const inUnits = (units) => (value) => {
+/** Returns a function that formats a number in the largest unit that fits. */
+const unitFormatter = (units) => (value) => {
   if (value == null) return "";
   const [unit, size] = Object.entries(units).findLast(([, size]) => size === 1 || value >= size);
   return (value / size).toLocaleString("en", { maximumFractionDigits: value / size < 10 ? 1 : 0 }) + unit;
 };
-const count = inUnits({ "": 1 });
-const percent = inUnits({ " %": 1 });
-const micros = inUnits({ " µs": 1, " ms": 1e3, " s": 1e6 });
-const seconds = inUnits({ " s": 1, " min": 60, " h": 3600, " d": 86400 });
-const bytes = inUnits({ " B": 1, " KiB": 2 ** 10, " MiB": 2 ** 20, " GiB": 2 ** 30, " TiB": 2 ** 40 });
+const count = unitFormatter({ "": 1 });
+const percent = unitFormatter({ " %": 1 });
+const micros = unitFormatter({ " µs": 1, " ms": 1e3, " s": 1e6 });
+const seconds = unitFormatter({ " s": 1, " min": 60, " h": 3600, " d": 86400 });
+const bytes = unitFormatter({ " B": 1, " KiB": 2 ** 10, " MiB": 2 ** 20, " GiB": 2 ** 30, " TiB": 2 ** 40 });
 const code = (text) => element("code", {}, text);
 
-/** `cells` makes of an item what stands under each heading. */
-function table(selector, items, cells) {
-  const rows = items.map(cells);
+/** Renders one row per item. `toCells` maps an item to its cell contents, keyed by column heading. */
+function table(selector, items, toCells) {
+  const rows = items.map(toCells);
   if (!rows.length) return $(selector).replaceChildren(element("caption", {}, element("small", {}, "none")));
   const cell = ([label, content]) => {
-    const made = element("td", {}, content);
-    made.dataset.label = label;
-    return made;
+    const td = element("td", {}, content);
+    td.dataset.label = label;
+    return td;
   };
   $(selector).replaceChildren(
     element("thead", {}, element("tr", {}, ...Object.keys(rows[0]).map((label) => element("th", {}, label)))),
@@ -56,31 +58,31 @@ function chart(selector, values, format) {
 }
 
 function showRing({ ring, nodes, replicas }) {
-  const point = (slot) => [Math.sin, (angle) => -Math.cos(angle)].map((part) => 42 * part((2 * Math.PI * slot) / SLOTS));
-  // In two halves: one arc cannot be a whole circle.
+  const point = (slot) => [Math.sin, (angle) => -Math.cos(angle)].map((axis) => 42 * axis((2 * Math.PI * slot) / SLOTS));
+  // Draws each range as two arcs, because a single SVG arc cannot form a full circle.
   const arc = ([first, last]) =>
     `M${point(first)} A42,42 0 0 1 ${point((first + last + 1) / 2)} A42,42 0 0 1 ${point(last + 1)}`;
   const paths = nodes.map((node, index) => {
     const path = document.createElementNS($("#ring").namespaceURI, "path");
     path.setAttribute("d", ring.filter(([, , primary]) => primary === index).map(arc).join(" "));
-    path.style.stroke = colour(node, index);
+    path.style.stroke = nodeColor(node, index);
     return path;
   });
   $("#ring").replaceChildren(...paths);
-  $("#answering").textContent = `${nodes.filter((node) => node.load).length} of ${nodes.length} up`;
-  $("#replicas").textContent = `replicas of a key: ${replicas}`;
+  $("#nodes-up").textContent = `${nodes.filter((node) => node.load).length} of ${nodes.length} up`;
+  $("#replicas").textContent = `replicas per key: ${replicas}`;
 }
 
 function nodeCells(node, index) {
-  const { load, traffic, filled_percent: filled } = node;
+  const { load, traffic, streamed_percent: streamed } = node;
   const dot = element("span", { className: "dot" });
-  dot.style.background = colour(node, index);
+  dot.style.background = nodeColor(node, index);
   const name = node.rack ? `${node.address} (${node.rack})` : node.address;
-  const progress = filled == null ? [] : [` ${percent(filled)}`, element("progress", { max: 100, value: filled })];
+  const progress = streamed == null ? [] : [` ${percent(streamed)}`, element("progress", { max: 100, value: streamed })];
   return {
     node: element("span", { title: `${node.id}, version ${node.version}` }, dot, name),
-    state: element("strong", { className: tone(node.state) }, node.state, ...progress),
-    owns: percent(node.owns_percent),
+    state: element("strong", { className: stateClass(node.state) }, node.state, ...progress),
+    owns: percent(node.ownership_percent),
     "calls/s": count(load && traffic.per_second),
     p99: micros(traffic.p99_us),
     clients: count(load?.clients),
@@ -95,24 +97,24 @@ function nodeCells(node, index) {
 }
 
 function showState(state, reason) {
-  Object.assign($("#state"), { textContent: state, className: tone(state) });
+  Object.assign($("#state"), { textContent: state, className: stateClass(state) });
   $("#reason").textContent = reason;
   $("main").classList.toggle("stale", state === "unknown");
   document.title = `${$("#cluster").textContent}: ${state}`;
 }
 
-let past = [];
+let trafficHistory = [];
 
 function show(overview) {
   $("main").hidden = false;
   $("#cluster").textContent = overview.cluster;
   showState(overview.state, overview.reason);
-  const notes = overview.warnings.concat(overview.change ? `Change of the ring: ${overview.change}` : []);
+  const notes = overview.warnings.concat(overview.transition ? `Ring transition: ${overview.transition}` : []);
   $("#notes").replaceChildren(...notes.map((note) => element("li", {}, note)));
   showRing(overview);
-  past = [...past, overview.traffic].slice(-POINTS_MAX);
-  chart("#throughput", past.map((traffic) => traffic.per_second), count);
-  chart("#latency", past.map((traffic) => traffic.p99_us), micros);
+  trafficHistory = [...trafficHistory, overview.traffic].slice(-POINTS_MAX);
+  chart("#throughput", trafficHistory.map((traffic) => traffic.per_second), count);
+  chart("#latency", trafficHistory.map((traffic) => traffic.p99_us), micros);
   table("#nodes", overview.nodes, nodeCells);
   table("#commands", overview.commands, ([name, traffic]) => ({
     command: code(name),
@@ -121,38 +123,38 @@ function show(overview) {
     p50: micros(traffic.p50_us),
     p99: micros(traffic.p99_us),
   }));
-  table("#hot", overview.hot_keys, (hot) => ({
-    key: code(hot.key),
-    db: hot.db,
-    "reads/s": count(hot.reads_per_second),
-    "writes/s": count(hot.writes_per_second),
+  table("#hot", overview.hot_keys, (hotKey) => ({
+    key: code(hotKey.key),
+    db: hotKey.db,
+    "reads/s": count(hotKey.reads_per_second),
+    "writes/s": count(hotKey.writes_per_second),
   }));
-  table("#slow", overview.slow, (slow) => ({
-    command: code(slow.command),
-    took: micros(slow.duration_us),
-    ago: seconds(slow.age_seconds),
-    node: slow.node,
-    client: slow.client,
+  table("#slow", overview.slow_commands, (entry) => ({
+    command: code(entry.command),
+    duration: micros(entry.duration_us),
+    age: seconds(entry.age_seconds),
+    node: entry.node,
+    client: entry.client,
   }));
 }
 
-/** Answers whether to go on: who is refused would be asked for his password every second. */
-async function look() {
+/** Fetches and renders the overview. Returns false if access is denied: further polling would prompt for a password every second. */
+async function refresh() {
   try {
-    // The first answer may wait for somebody who types a password.
-    const signal = past.length ? AbortSignal.timeout(ANSWER_MS_MAX) : null;
-    // Without the user and password that the page's address may have, which fetch refuses.
-    const answer = await fetch(new URL("overview", location.origin + location.pathname), { signal });
-    const body = await answer.json();
-    if (answer.ok) show(body);
+    // The first request has no timeout, because the user may be typing a password.
+    const signal = trafficHistory.length ? AbortSignal.timeout(FETCH_TIMEOUT_MS) : null;
+    // Drop any credentials from the page's URL, because fetch rejects them.
+    const response = await fetch(new URL("overview", location.origin + location.pathname), { signal });
+    const body = await response.json();
+    if (response.ok) show(body);
     else showState("unknown", body.detail);
-    return ![401, 403].includes(answer.status);
+    return ![401, 403].includes(response.status);
   } catch (error) {
-    showState("unknown", `this node does not answer; every other one has the same page (${error.message})`);
+    showState("unknown", `this node does not respond; any other node serves the same page (${error.message})`);
     return true;
   }
 }
 
-while (document.hidden || $("#pause").checked || (await look())) {
-  await new Promise((resume) => setTimeout(resume, REST_MS));
+while (document.hidden || $("#pause").checked || (await refresh())) {
+  await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
 }
