@@ -87,7 +87,7 @@ impl Operation for ModifyOp {
         if self.is_storing() {
             return Action::Wait;
         }
-        // Lock waiters need not wait for the acknowledgements.
+        // Lock waiters need not wait for the acknowledgments.
         self.release(cx);
         let is_overdue = matches!(self.phase, ModifyPhase::Lingering { is_overdue: true });
         let is_settled = self.written.as_ref().is_none_or(WriteRound::is_settled);

@@ -195,7 +195,7 @@ impl TransactionTable {
         by_intent.or((is_write && state.reserved.contains(&key_hash)).then_some(Reason::Busy))
     }
 
-    #[expect(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
+    #[expect(clippy::indexing_slicing, reason = "the index is taken modulo the length")]
     fn bucket(&self, key_hash: u64) -> &AtomicU32 {
         &self.filter[(key_hash >> 32) as usize % FILTER_BUCKETS]
     }
